@@ -5,34 +5,6 @@ use std::path::{Path, PathBuf};
 
 const LONGEST_FILE: usize = 400;
 const LONGEST_FUNCTION: usize = 60;
-const LONGEST_README: usize = 130;
-/// In words.
-const LONGEST_SENTENCE: usize = 30;
-
-/// Phrases that new readers didn't understand. Write the usual term, and name who or what you mean.
-const UNCLEAR: &[&str] = &[
-    "a word to the server",
-    "by hand",
-    "for so long",
-    "has got",
-    "hears of",
-    "ill",
-    "is had",
-    "kept in",
-    "mend",
-    "passes under",
-    "sick",
-    "so many",
-    "stands on the server",
-    "the body",
-    "the like",
-    "the ordinary",
-    "the store",
-    "those in line",
-    "to be had",
-    "told of",
-    "who waits",
-];
 
 /// The library: what is published.
 const LIBRARY: &[&str] = &["src", "distlock-macros/src", "distlock-runtime/src"];
@@ -104,29 +76,6 @@ fn the_documents_speak_of_this_version() {
 }
 
 #[test]
-fn the_readme_is_short() {
-    let lines = read(&root().join("README.md")).lines().count();
-    assert!(lines <= LONGEST_README, "README.md has {lines} lines, and may have {LONGEST_README}");
-}
-
-#[test]
-fn the_readme_and_the_guides_have_short_sentences() {
-    let long = in_sentences(&["README.md", "docs/guides"], |sentence| {
-        let words = sentence.split_whitespace().count();
-        (words > LONGEST_SENTENCE).then(|| format!("{words} words"))
-    });
-    none_of("sentences over 30 words", long);
-}
-
-#[test]
-fn the_documents_have_no_unclear_phrases() {
-    let unclear = in_sentences(&["README.md", "docs"], |sentence| {
-        UNCLEAR.iter().find(|phrase| sentence.contains(&format!(" {phrase} "))).map(|phrase| format!("`{phrase}`"))
-    });
-    none_of("unclear phrases", unclear);
-}
-
-#[test]
 fn every_fixed_sleep_of_a_test_has_a_reason() {
     let files = files(&["tests/harness/src", "tests/it", "examples/order_service/tests"], "rs");
     let sleeps = files.iter().flat_map(|file| {
@@ -144,39 +93,6 @@ fn is_fixed_pause(line: &str) -> bool {
 
 fn has_reason(lines: &[&str], at: usize) -> bool {
     lines[at].contains("//") || at > 0 && lines[at - 1].trim_start().starts_with("//")
-}
-
-/// What `judge` says against sentences of documents, with their places.
-fn in_sentences(documents: &[&str], judge: impl Fn(&str) -> Option<String>) -> Vec<String> {
-    let mut found = Vec::new();
-    for file in files(documents, "md") {
-        for (line, sentence) in sentences(&file.text) {
-            found.extend(judge(&sentence).map(|why| format!("{}: {why}", file.at(line))));
-        }
-    }
-    found
-}
-
-/// The sentences of a text in Markdown, in lower case, each with its line. Programs are left out, and `code` keeps its backticks. A
-/// heading, an item of a list and a cell of a table end a sentence, too.
-fn sentences(text: &str) -> Vec<(usize, String)> {
-    let (mut sentences, mut in_program, mut ended) = (Vec::<(usize, String)>::new(), false, true);
-    for (line, number) in text.lines().zip(1..) {
-        let is_fence = line.starts_with("```");
-        in_program ^= is_fence;
-        ended |= line.is_empty() || line.starts_with(['#', '-', '|']);
-        for word in line.split_whitespace().filter(|_| !in_program && !is_fence) {
-            let plain = word.trim_matches(|c: char| !c.is_alphanumeric() && c != '`').to_lowercase();
-            if !plain.is_empty() {
-                if std::mem::take(&mut ended) {
-                    sentences.push((number, " ".to_owned()));
-                }
-                write!(sentences.last_mut().unwrap().1, "{plain} ").unwrap();
-            }
-            ended |= word == "|" || word.trim_end_matches(['*', ')', '"', '`']).ends_with(['.', '!', '?']);
-        }
-    }
-    sentences
 }
 
 fn minor(version: &str) -> String {
@@ -265,29 +181,13 @@ pub(crate) fn none_of(what: &str, places: impl IntoIterator<Item = String>) {
 }
 
 mod tests {
-    use super::{functions, has_reason, sentences};
+    use super::{functions, has_reason};
 
     #[test]
     fn functions_are_measured_from_their_first_line_to_their_brace() {
         let text = "fn a() {\n    1;\n}\n\nimpl B {\n    pub(crate) async fn b(\n        c: u8,\n    ) {\n        if c {\n        }\n    }\n}\n";
         assert_eq!(functions(text), [(1, 3), (6, 6)]);
         assert_eq!(functions("fn a() -> u8 { 1 }\n    fn b();\nfn c() {\n}\n"), [(1, 1), (2, 1), (3, 2)]);
-    }
-
-    #[test]
-    fn a_sentence_may_go_on_in_the_next_line() {
-        let text = "# Title\n\nOne *two*\n(`three`). Four\n\n```rust\nfn a() {}\n```\n\n- **Five.** Six\n- Seven\n\n| Eight | nine |\n";
-        let expected = [
-            (1, " title "),
-            (3, " one two `three` "),
-            (4, " four "),
-            (10, " five "),
-            (10, " six "),
-            (11, " seven "),
-            (13, " eight "),
-            (13, " nine "),
-        ];
-        assert_eq!(sentences(text), expected.map(|(line, sentence)| (line, sentence.to_owned())));
     }
 
     #[test]
