@@ -8,17 +8,19 @@ mod acquire;
 mod wait;
 mod claim;
 mod nested;
+mod fencing;
+mod frames;
 mod guard;
 mod background;
 mod engine;
 
 pub(crate) use self::acquire::acquire_guard;
 pub(crate) use self::engine::Engine;
-pub use self::guard::LockGuard;
 #[cfg(feature = "test-util")]
-pub(crate) use self::nested::held;
+pub(crate) use self::frames::held;
 #[cfg(test)]
-pub(crate) use self::nested::innermost;
+pub(crate) use self::frames::innermost;
+pub use self::guard::LockGuard;
 pub use self::outcome::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 pub(crate) use self::run::{LeaseCell, Prepared, run};
 #[cfg(feature = "idempotent")]

@@ -222,7 +222,6 @@ impl Keys {
     }
 
     /// The keys as they were given. Nothing if there is only one.
-    #[cfg(feature = "idempotent")]
     pub(crate) fn given(&self) -> &[Key] {
         &self.given
     }

@@ -1,6 +1,7 @@
 //! Keeping a lock that was acquired: its deadline, its renewals, and what becomes of it in the end.
 
 mod phase;
+mod nesting;
 mod timing;
 mod watchdog;
 mod thread;
@@ -16,13 +17,13 @@ mod transaction;
 mod weak;
 
 use std::fmt;
-use std::iter::successors;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use tokio::sync::{Notify, RwLock};
 
 use self::phase::{AtomicPhase, Phase};
@@ -68,9 +69,10 @@ struct Inner {
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
-    /// The lease that counts, if this is one of a nested call.
-    outer: Option<Lease>,
-    fencing_token: Option<FencingToken>,
+    /// The leases that hold the locks of a nested call. Empty for any other call.
+    outer: Box<[Lease]>,
+    /// A nested call may add one, or raise it.
+    fencing_token: Mutex<Option<FencingToken>>,
     acquired: Time,
     /// When the lock was lost, in nanoseconds; 0 if it wasn't.
     lost_at: AtomicU64,
@@ -89,32 +91,19 @@ struct Inner {
 impl Lease {
     /// The lease of locks that were acquired at `acquired`, and are held until `deadline`.
     fn new(acquisition: Acquisition, token: Option<FencingToken>, acquired: Time, deadline: Time) -> Lease {
-        Lease::with(acquisition, token, None, acquired, Phase::Until(deadline))
-    }
-
-    /// The lease of a call that uses the lock of another one.
-    pub(crate) fn nested(request: Arc<Request>, outer: &Lease) -> Lease {
-        let root = outer.root();
-        let (acquired, acquisition) = (root.0.acquired, root.0.acquisition.clone().taken_over(request));
-        let token = outer.0.fencing_token;
-        let lease = Lease::with(acquisition, token, Some(outer.clone()), acquired, Phase::Until(Time::FAR_FUTURE));
-        let mut nested = outer.0.nested.lock().unwrap_or_else(PoisonError::into_inner);
-        nested.retain(|nested| nested.strong_count() > 0);
-        nested.push(Arc::downgrade(&lease.0));
-        drop(nested);
-        lease
+        Lease::with(acquisition, token, Box::default(), acquired, Phase::Until(deadline))
     }
 
     /// What a function sees as its lease when it runs outside of its call.
     pub(crate) fn none() -> Lease {
         let acquisition = Acquisition::new(Arc::new(Request::nothing()));
-        Lease::with(acquisition, None, None, Time::default(), Phase::Ended)
+        Lease::with(acquisition, None, Box::default(), Time::default(), Phase::Ended)
     }
 
     fn with(
         acquisition: Acquisition,
         fencing_token: Option<FencingToken>,
-        outer: Option<Lease>,
+        outer: Box<[Lease]>,
         acquired: Time,
         phase: Phase,
     ) -> Lease {
@@ -122,7 +111,7 @@ impl Lease {
         Lease(Arc::new(Inner {
             acquisition,
             outer,
-            fencing_token,
+            fencing_token: Mutex::new(fencing_token),
             acquired,
             state: AtomicPhase::new(phase),
             lost_at: AtomicU64::new(0),
@@ -157,16 +146,17 @@ impl Lease {
     /// Returns the fencing token, if the request asked for one.
     ///
     /// A call inside a locked function reuses the lock of the outer call, and also its token. All keys of one call have the same token.
+    /// A nested call that adds keys gets a higher one, and from then on this method returns that for the outer call, too.
     pub fn fencing_token(&self) -> Option<FencingToken> {
-        self.0.fencing_token.filter(|_| self.request().terms.fencing_token)
+        self.any_fencing_token().filter(|_| self.request().terms.fencing_token)
     }
 
     /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was lost or released.
     ///
     /// The lease ends a little earlier than the lock in Redis, so that your function stops in time.
     pub fn remaining(&self) -> Duration {
-        match (self.0.state.phase(), &self.0.outer) {
-            (Phase::Until(_), Some(outer)) => outer.remaining(),
+        match (self.0.state.phase(), self.0.outer.iter().map(Lease::remaining).min()) {
+            (Phase::Until(_), Some(of_outer)) => of_outer,
             (Phase::Until(deadline), None) => deadline.saturating_since(Time::now()),
             _ => Duration::ZERO,
         }
@@ -192,11 +182,15 @@ impl Lease {
     ///
     /// You can drop the future and call this again. It reports a loss that happened meanwhile.
     pub async fn lost(&self) -> LostReason {
-        let root = self.root();
+        let losses: Vec<_> = self.roots().into_iter().map(|root| Box::pin(root.own_loss())).collect();
+        select_all(losses).await.0
+    }
+
+    async fn own_loss(&self) -> LostReason {
         loop {
-            let mut lost = pin!(root.0.lost.notified());
+            let mut lost = pin!(self.0.lost.notified());
             lost.as_mut().enable();
-            match root.check() {
+            match self.check() {
                 Ok(()) | Err(LostReason::Released) => lost.await,
                 Err(reason) => return reason,
             }
@@ -217,30 +211,16 @@ impl Lease {
 
     /// The token that the store has given with the lock, also if this call didn't ask for one.
     pub(crate) fn any_fencing_token(&self) -> Option<FencingToken> {
-        self.0.fencing_token
-    }
-
-    pub(crate) fn is_nested(&self) -> bool {
-        self.0.outer.is_some()
-    }
-
-    /// This lease, and those of the calls around its call.
-    pub(crate) fn with_outer(&self) -> impl Iterator<Item = &Lease> {
-        successors(Some(self), |lease| lease.0.outer.as_ref())
-    }
-
-    /// The lease that counts: this one, or that of the outermost call that it uses.
-    pub(crate) fn root(&self) -> &Lease {
-        self.0.outer.as_ref().map_or(self, Lease::root)
+        *self.0.fencing_token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Judges the lease by the clock. The reason is [`LostReason::Released`] once it has ended.
     pub(crate) fn check(&self) -> Result<(), LostReason> {
-        match (self.0.state.phase(), &self.0.outer) {
+        match (self.0.state.phase(), &*self.0.outer) {
             (Phase::Ended, _) => Err(LostReason::Released),
             (Phase::Lost(reason), _) => Err(reason),
-            (Phase::Until(_), Some(outer)) => outer.check(),
-            (Phase::Until(deadline), None) => self.check_at(deadline, Time::now()),
+            (Phase::Until(deadline), []) => self.check_at(deadline, Time::now()),
+            (Phase::Until(_), outer) => outer.iter().try_for_each(Lease::check),
         }
     }
 
@@ -340,7 +320,7 @@ impl Lease {
     }
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
-        let lease = if reason == LostReason::Released { self } else { self.root() };
+        let lease = self.roots().into_iter().find(|root| root.0.state.phase() == Phase::Lost(reason)).unwrap_or(self);
         let keys = &lease.request().keys;
         let key = keys.iter().nth(lease.0.lost_key.load(Ordering::Relaxed)).unwrap_or(keys.first());
         LockError::Lost { key: key.to_string(), reason, held_for: lease.held_for() }
@@ -360,21 +340,6 @@ impl Lease {
         if let Some(body) = body {
             body.wake();
         }
-    }
-
-    fn wake_nested(&self) {
-        let nested = std::mem::take(&mut *self.0.nested.lock().unwrap_or_else(PoisonError::into_inner));
-        for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
-            nested.wake_body();
-            nested.wake_nested();
-        }
-    }
-
-    /// What nested calls for `key` lock among themselves.
-    pub(crate) fn nested_lock(&self, key: &Key) -> Option<&Arc<RwLock<()>>> {
-        let keys = &self.request().keys;
-        let locks = self.0.nested_locks.get_or_init(|| keys.iter().map(|_| Arc::default()).collect());
-        locks.get(keys.iter().position(|known| known == key)?)
     }
 }
 

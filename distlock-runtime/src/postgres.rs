@@ -120,10 +120,11 @@ pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<
 
 /// The locks that the transaction holds on to: pairs of key and token.
 fn locks(lease: &Lease) -> Value {
-    let root = lease.root();
-    root.hold_in_transaction();
-    let acquisition = root.acquisition();
-    let locks = acquisition.locks(acquisition.request.terms.command_timeout);
+    let mut locks = Vec::new();
+    for root in lease.roots() {
+        root.hold_in_transaction();
+        locks.extend_from_slice(&root.acquisition().locks(root.request().terms.command_timeout));
+    }
     // After the call, another one of this process may have its token.
     let is_held = lease.check().is_ok();
     locks.iter().map(|lock| json!([lock.key, if is_held { lock.token } else { "" }])).collect()
@@ -137,7 +138,9 @@ async fn run(transaction: &Transaction<'_>, function: &str, parameter: &str, lea
     let text = tokio_postgres::types::Type::TEXT;
     let Err(error) = transaction.query_typed(&sql, &[(&parameter, text)]).await else { return Ok(()) };
     if error.code().is_some_and(|code| code.code() == "DL001") {
-        lease.root().lose(LostReason::Gone, 0);
+        for root in lease.roots() {
+            root.lose(LostReason::Gone, 0);
+        }
         return Err(lease.lost_error(LostReason::Gone));
     }
     let source = explain(error, "the database of this transaction");

@@ -44,10 +44,15 @@ impl Request {
 
     /// The same for one of its keys, until the call has all of them. No function runs under that lock alone.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
-        let idempotent = self.terms.idempotent.filter(|_| self.result_key() == Some(key));
+        self.part(key.clone().into(), &Terms { watchdog: true, max_hold: None, ..self.terms })
+    }
+
+    /// The same for some of its keys.
+    pub(crate) fn part(&self, keys: Keys, terms: &Terms) -> Request {
+        let idempotent = terms.idempotent.filter(|_| self.result_key() == Some(keys.given_first()));
         Request {
-            keys: key.clone().into(),
-            terms: Terms { watchdog: true, max_hold: None, idempotent, ..self.terms },
+            keys,
+            terms: Terms { idempotent, ..*terms },
             owner: self.owner.clone(),
             schema: self.schema.clone(),
             identity: Identity::default(),

@@ -185,6 +185,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// `answer` gets the place of a lock and what came of it, as soon as that is known. The future may be dropped after the last answer.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
 
+    /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of its token. Returns `None` if the
+    /// lock isn't held. It never acquires a lock.
+    ///
+    /// Only a nested call needs this, if the calling function has no fencing token for its keys. By default, such a call fails.
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        let _ = lock;
+        let text = "this store issues no fencing token for a lock that is held; ask for one in the calling function";
+        Box::pin(ready(Err(StoreError::permanent(text))))
+    }
+
     /// Returns the saved result of a key, if there is one.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         let _ = lock;
@@ -338,6 +348,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         (**self).release(locks, answer)
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        (**self).fencing_token(lock)
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

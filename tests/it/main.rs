@@ -17,6 +17,7 @@
 mod calls;
 mod contenders;
 mod roles;
+mod fixture;
 
 mod selftest;
 mod test_util;
@@ -65,6 +66,7 @@ mod redlock;
 mod redlock_faults;
 #[cfg(feature = "thorough")]
 mod redlock_votes;
+mod reentrancy;
 mod releasing;
 mod renewing;
 mod rights;

@@ -360,29 +360,6 @@ async fn the_outer_body_is_stopped_at_once_when_its_lock_is_lost_wherever_the_ne
 }
 
 #[tokio::test]
-async fn a_nested_call_that_needs_more_than_the_outer_one_has_says_what_to_write_there() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let theirs = manager.clone();
-    let body = async move {
-        let requests = [
-            (theirs.lock_all(["a", "b"]), "keys", "holds `b`, but not `a`"),
-            (theirs.lock("b").fencing_token(true), "fencing_token", "holds `b` without a fencing token"),
-        ];
-        for (request, expected, text) in requests {
-            let outcome = request.run(async { Ok::<_, Failure>(()) }).await;
-            let Err(Failure::Lock(LockError::InvalidOption { option, reason, .. })) = outcome else {
-                panic!("{outcome:?}")
-            };
-            assert!(option == expected && reason.contains(text), "{option}: {reason}");
-        }
-        Ok::<_, Failure>(())
-    };
-    soon("the call", manager.lock("b").run(body)).await.unwrap();
-    assert_eq!(server.dbsize().await, 0);
-}
-
-#[tokio::test]
 async fn a_nested_call_finds_the_outer_one_that_has_all_its_keys() {
     let manager = LockManager::in_memory();
     let (middle, inner) = (manager.clone(), manager.clone());

@@ -7,7 +7,8 @@ use futures_util::future::select;
 use super::claim::{Claim, NoLock};
 use super::engine::{Engine, Entered};
 use super::guard::LockGuard;
-use super::{nested, wait};
+use super::nested::NestedCall;
+use super::wait;
 use crate::clock::Time;
 use crate::events::Search;
 use crate::request::{Acquisition, Request};
@@ -28,7 +29,12 @@ const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 pub(super) async fn acquire(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, NoLock> {
     let came_in_time = engine.ensure_open().is_ok();
     let search = Search::begin(acquisition.reporter());
-    let found = find(engine, &acquisition).await;
+    // Box the rare paths to keep the future small.
+    let nested = NestedCall::of(&engine, &acquisition.request).map(|call| Box::pin(reenter(engine.clone(), call)));
+    let found = match nested {
+        Some(nested) => nested.await,
+        None => find(engine, &acquisition).await,
+    };
     end(search, &found);
     if let (Err(NoLock::Failed(error @ LockError::ShuttingDown)), false) = (&found, came_in_time) {
         events::not_run(acquisition.request.context.function, error);
@@ -39,8 +45,8 @@ pub(super) async fn acquire(engine: Arc<Engine>, acquisition: Acquisition) -> Re
 /// The same for a guard. It could outlive the lock of the calling function, and so it never uses that.
 pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, LockError> {
     let search = Search::begin(acquisition.reporter());
-    let found = match nested::outer(&engine, &acquisition.request.keys) {
-        Some(outer) => Err(nested::refusal_of_guard(&outer, &acquisition.request).into()),
+    let found = match NestedCall::of(&engine, &acquisition.request) {
+        Some(nested) => Err(nested.refusal_of_guard().into()),
         None => find(engine, &acquisition).await,
     };
     end(search, &found);
@@ -63,11 +69,17 @@ fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {
     }
 }
 
+/// Uses the locks that the calling task holds, and acquires the others.
+async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGuard, NoLock> {
+    call.exclude_siblings(&engine).await?;
+    let added = match call.missing() {
+        Some(missing) => Some(find(engine.clone(), &missing).await?),
+        None => None,
+    };
+    call.enter(engine, added).await
+}
+
 async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
-    // The rare ways are in boxes, so that the usual one needs no room for them.
-    if let Some(outer) = nested::outer(&engine, &acquisition.request.keys) {
-        return Box::pin(nested::enter(engine, acquisition.request.clone(), outer)).await;
-    }
     let call = engine.enter()?;
     let request = &acquisition.request;
     if let Some(key) = request.result_key() {

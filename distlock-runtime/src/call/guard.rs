@@ -45,6 +45,8 @@ pub struct LockGuard {
     front: Option<(Front, HandOvers)>,
     /// What a nested call holds, so that others of the same function wait for it.
     nested_locks: Vec<NestedLock>,
+    /// The locks that a nested call has acquired on top of those of the outer calls.
+    added: Option<Box<LockGuard>>,
 }
 
 /// Why a lock wasn't released by its holder.
@@ -94,6 +96,7 @@ impl LockGuard {
             result: None,
             front: None,
             nested_locks: Vec::new(),
+            added: None,
         }
     }
 
@@ -106,10 +109,15 @@ impl LockGuard {
         Ok(self)
     }
 
-    /// A guard of a nested call. The lock stays when it ends.
-    pub(super) fn nested(call: Entered, lease: Lease, nested_locks: Vec<NestedLock>) -> LockGuard {
+    /// A guard of a nested call. The outer calls keep their locks when it ends.
+    pub(super) fn nested(
+        call: Entered,
+        lease: Lease,
+        nested_locks: Vec<NestedLock>,
+        added: Option<LockGuard>,
+    ) -> LockGuard {
         let mut guard = LockGuard::new(call, lease);
-        (guard.is_released, guard.nested_locks) = (true, nested_locks);
+        (guard.is_released, guard.nested_locks, guard.added) = (true, nested_locks, added.map(Box::new));
         guard
     }
 
@@ -178,16 +186,24 @@ impl LockGuard {
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.is_released {
-            self.lease.check().map_err(|reason| self.lost(reason))?;
-            if let Some(result) = self.result.clone() {
-                self.call.engine.watchdog.save_nested(&self.lease, result).await;
-            }
-            let lost = self.lease.check();
-            let _ = self.lease.end();
-            self.nested_locks.clear();
-            return lost.map_err(NotReleased::Lost);
+        if self.lease.is_nested() { Box::pin(self.leave(how)).await } else { self.release_in_store(how).await }
+    }
+
+    /// Ends a call whose locks stay held.
+    async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
+        self.lease.check().map_err(|reason| self.lost(reason))?;
+        if let Some(result) = self.result.take() {
+            self.call.engine.watchdog.save_nested(&self.lease, result).await;
         }
+        self.lease.check().map_err(NotReleased::Lost)?;
+        let _ = self.lease.end();
+        match &mut self.added {
+            Some(added) => added.release_in_store(how).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
         let begin = Time::now();
         let remaining = self.lease.end().map_err(|reason| self.lost(reason))?;

@@ -1,171 +1,128 @@
-//! Calls inside of a function that holds the same lock. They use its lease.
-//!
-//! Whether a task holds a lock is known from the functions that are being polled: the outer function polls the nested call. If the function
-//! has spawned a task, the runtime polls that. If a runtime inside of the function polls a task, that has another id.
+//! Reentrancy: a call inside a function that holds some of its keys uses that function's lease for them.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 
 use tokio::sync::RwLock;
-use tokio::task;
 
 use super::claim::{NoLock, Refused};
 use super::engine::Engine;
 use super::guard::{LockGuard, NestedLock};
 use super::wait::AGAIN;
+use super::{fencing, frames};
 use crate::LockError;
 use crate::clock::Time;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
+use crate::options::Terms;
 use crate::request::{Acquisition, Request};
 use crate::store::{LockMode, Refusal};
 
-thread_local! {
-    /// The functions that are being polled on this thread, from the outermost to the innermost.
-    static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
+/// A call whose task already holds at least one of its keys.
+pub(super) struct NestedCall<'a> {
+    request: &'a Arc<Request>,
+    /// Each of these keys, with the innermost lease that has it.
+    held: Vec<(&'a Key, Lease)>,
+    locks: Vec<NestedLock>,
+    started: Time,
+    until: Time,
 }
 
-struct Frame {
-    /// The number of the engine. A reference to it would be counted by all threads at every poll.
-    engine: u64,
-    lease: Lease,
-    task: Option<task::Id>,
-}
-
-/// The calling task counts as the holder of a lock for as long as this exists.
-pub(super) struct Polling(());
-
-impl Polling {
-    pub(super) fn begin(engine: &Engine, lease: &Lease) -> Polling {
-        let frame = Frame { engine: engine.number, lease: lease.clone(), task: task::try_id() };
-        // While a thread ends, nothing is nested.
-        let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
-        Polling(())
+impl<'a> NestedCall<'a> {
+    pub(super) fn of(engine: &Engine, request: &'a Arc<Request>) -> Option<NestedCall<'a>> {
+        let held: Vec<_> = request.keys.iter().filter_map(|key| Some((key, frames::holder(engine, key)?))).collect();
+        (!held.is_empty()).then(|| {
+            let started = Time::now();
+            let until = started.saturating_add(request.terms.patience_with_others());
+            NestedCall { request, held, locks: Vec::new(), started, until }
+        })
     }
-}
 
-impl Drop for Polling {
-    fn drop(&mut self) {
-        // The borrow ends first: dropping the frame may run code that borrows the frames again.
-        drop(FRAMES.try_with(|frames| frames.borrow_mut().pop()));
+    /// Why there is no guard for a lock that the calling function holds.
+    pub(super) fn refusal_of_guard(&self) -> LockError {
+        let key = self.held.first().map_or(self.request.keys.first(), |(key, _)| key);
+        self.check().err().unwrap_or_else(|| LockError::WouldDeadlock { key: key.to_string() })
     }
-}
 
-/// The innermost lease of the calling task that has all of `keys`, or else one of them.
-pub(super) fn outer(engine: &Engine, keys: &Keys) -> Option<Lease> {
-    FRAMES.try_with(|frames| find(&frames.borrow(), engine, keys)).ok().flatten()
-}
-
-fn find(frames: &[Frame], engine: &Engine, keys: &Keys) -> Option<Lease> {
-    if frames.is_empty() {
-        return None;
+    fn check(&self) -> Result<(), LockError> {
+        self.held.iter().try_for_each(|(key, outer)| check_reentry(key, outer, self.request))
     }
-    let task = task::try_id();
-    let ours = || frames.iter().rev().filter(|frame| frame.task == task && frame.engine == engine.number);
-    let has = |frame: &Frame, key| frame.lease.request().keys.iter().any(|held| held == key);
-    let has_all = ours().find(|frame| keys.iter().all(|key| has(frame, key)));
-    has_all.or_else(|| ours().find(|frame| keys.iter().any(|key| has(frame, key)))).map(|frame| frame.lease.clone())
-}
 
-/// What the nested calls for `key` lock among themselves, in the innermost function that has it.
-fn nested_lock(engine: &Engine, key: &Key) -> Option<Arc<RwLock<()>>> {
-    outer(engine, &key.clone().into()).and_then(|lease| lease.nested_lock(key).cloned())
-}
-
-/// The locks that the calling task holds, each once, from the outermost to the innermost.
-#[cfg(feature = "test-util")]
-pub(crate) fn held() -> Vec<(String, LockMode)> {
-    let mut held: Vec<(String, LockMode)> = Vec::new();
-    // While a thread ends, nothing is held.
-    let _ = FRAMES.try_with(|frames| {
-        let (task, frames) = (task::try_id(), frames.borrow());
-        let leases = frames.iter().filter(|frame| frame.task == task).map(|frame| &frame.lease);
-        for lease in leases.filter(|lease| lease.check().is_ok()) {
-            for key in lease.keys() {
-                if held.iter().all(|(known, _)| known != key) {
-                    held.push((key.to_owned(), lease.request().terms.mode));
-                }
-            }
+    /// Waits until no other nested call of the same function uses the keys.
+    pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
+        self.check()?;
+        let request = self.request;
+        request.context.count_attempt();
+        for (key, outer) in &self.held {
+            let Some(lock) = outer.nested_lock(key) else { continue };
+            let Some(lock) = take_nested_lock(engine, lock, request, self.until).await? else {
+                let index = request.keys.iter().position(|wanted| wanted == *key).unwrap_or_default();
+                let refused = Refused::Held(Refusal { index, ..Refusal::by(&*engine.owner, outer.remaining()) });
+                refused.report(&Acquisition::new(request.clone()), true);
+                return Err(refused.into_no_lock(request, self.started));
+            };
+            self.locks.push(lock);
         }
-    });
-    held
+        Ok(())
+    }
+
+    /// The locks that the call still needs from the store, if any.
+    pub(super) fn missing(&self) -> Option<Acquisition> {
+        let Request { keys, terms, .. } = &**self.request;
+        let missing = keys.given().iter().filter(|key| self.held.iter().all(|(held, _)| held != key));
+        let missing = Keys::new(missing.cloned().collect()).ok()?;
+        let wait = terms.wait.map(|_| self.until.saturating_since(Time::now()));
+        let terms = Terms { wait, fencing_token: false, ..*terms };
+        Some(Acquisition::new(Arc::new(self.request.part(missing, &terms))))
+    }
+
+    /// Joins the outer leases and the `added` locks into one guard.
+    ///
+    /// This isn't a new call for the lock manager, so it goes on while that shuts down.
+    pub(super) async fn enter(self, engine: Arc<Engine>, added: Option<LockGuard>) -> Result<LockGuard, NoLock> {
+        let NestedCall { request, held, locks, started, until } = self;
+        let lease = Lease::nested(request.clone(), outer_leases(held, added.as_ref()));
+        // While this waited, an outer function may have ended or lost its lock.
+        lease.ensure_held()?;
+        if let Some(key) = request.result_key() {
+            look_for_result(&engine, request, key, (started, until)).await?;
+        }
+        if request.terms.fencing_token && lease.any_fencing_token().is_none() {
+            lease.raise_fencing_token(fencing::issue(&engine, &lease, until).await?);
+        }
+        lease.acquisition().reporter().nested();
+        Ok(LockGuard::nested(engine.enter_again(), lease, locks, added))
+    }
 }
 
-/// The lease of the innermost function that is being polled.
-#[cfg(test)]
-pub(crate) fn innermost() -> Option<Lease> {
-    FRAMES.with_borrow(|frames| frames.last().map(|frame| frame.lease.clone()))
+fn outer_leases(held: Vec<(&Key, Lease)>, added: Option<&LockGuard>) -> Vec<Lease> {
+    let mut leases: Vec<Lease> = added.map(|guard| guard.lease().clone()).into_iter().collect();
+    for (_, outer) in held {
+        if !leases.iter().any(|known| known.is(&outer)) {
+            leases.push(outer);
+        }
+    }
+    leases
 }
 
-/// Why a call can't use the lease of the calling function. Whatever the reason is, nobody waits for the lock: the caller would wait for
-/// itself.
-fn refusal(outer: &Lease, request: &Request) -> Option<LockError> {
-    let (held, wanted) = (&outer.request().terms, &request.terms);
-    let key = outer.request().keys.iter().find(|held| request.keys.iter().any(|key| key == *held));
-    let key = key.unwrap_or(request.keys.first()).to_string();
-    let suits = match (held.mode, wanted.mode) {
+/// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the caller would wait for itself.
+fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
+    let suits = match (outer.request().terms.mode, request.terms.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
         // Others may hold theirs already, so a nested call can't ask for fewer of them.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
-        (_, LockMode::Exclusive) => return Some(LockError::UpgradeNotSupported { key }),
+        (_, LockMode::Exclusive) => return Err(LockError::UpgradeNotSupported { key: key.to_string() }),
         _ => false,
     };
-    if !suits || !wanted.reentrant {
-        return Some(LockError::WouldDeadlock { key });
+    if !suits || !request.terms.reentrant {
+        return Err(LockError::WouldDeadlock { key: key.to_string() });
     }
-    if let Some(further) = request.keys.iter().find(|key| outer.nested_lock(key).is_none()) {
-        let reason = format!("the calling function holds `{key}`, but not `{further}`; lock both there");
-        return Some(LockError::InvalidOption { option: "keys", reason });
-    }
-    let is_taken = |key| outer.with_outer().any(|lease| lease.request().result_key() == Some(key));
-    if let Some(key) = request.result_key().filter(|key| is_taken(*key)) {
+    let saves_here = |request: &Request| request.result_key() == Some(key);
+    if saves_here(request) && outer.with_outer().iter().any(|lease| saves_here(lease.request())) {
         let reason =
             format!("the calling function saves its own result under `{key}`; give each of them a key of its own");
-        return Some(LockError::InvalidOption { option: "idempotent", reason });
+        return Err(LockError::InvalidOption { option: "idempotent", reason });
     }
-    if wanted.fencing_token && outer.any_fencing_token().is_none() {
-        let reason = format!("the calling function holds `{key}` without a fencing token; ask for one there, too");
-        return Some(LockError::InvalidOption { option: "fencing_token", reason });
-    }
-    None
-}
-
-/// Why there is no guard for a lock that the calling function holds.
-pub(super) fn refusal_of_guard(outer: &Lease, request: &Request) -> LockError {
-    refusal(outer, request).unwrap_or_else(|| LockError::WouldDeadlock { key: request.keys.first().to_string() })
-}
-
-/// Uses the lease of the calling function, as soon as no other call does that in the same function.
-///
-/// This isn't a new call for the lock manager, so it goes on while that shuts down.
-pub(super) async fn enter(engine: Arc<Engine>, request: Arc<Request>, outer: Lease) -> Result<LockGuard, NoLock> {
-    if let Some(refusal) = refusal(&outer, &request) {
-        return Err(refusal.into());
-    }
-    let started = Time::now();
-    let until = started.saturating_add(request.terms.patience_with_others());
-    request.context.count_attempt();
-    // Before this waits: another function may be polled then.
-    let wanted: Vec<_> = request.keys.iter().filter_map(|key| nested_lock(&engine, key)).collect();
-    let mut locks = Vec::with_capacity(wanted.len());
-    for lock in &wanted {
-        let Some(lock) = take_nested_lock(&engine, lock, &request, until).await? else {
-            let remaining = outer.remaining();
-            let refusal = Refusal { index: locks.len(), holder: engine.owner.to_string(), remaining, unsettled: false };
-            let refused = Refused::Held(refusal);
-            refused.report(&Acquisition::new(request.clone()), true);
-            return Err(refused.into_no_lock(&request, started));
-        };
-        locks.push(lock);
-    }
-    // While this waited, the outer function may have ended or lost its lock.
-    outer.ensure_held()?;
-    if let Some(key) = request.result_key() {
-        look_for_result(&engine, &request, key, (started, until)).await?;
-    }
-    let lease = Lease::nested(request, &outer);
-    lease.acquisition().reporter().nested();
-    Ok(LockGuard::nested(engine.enter_again(), lease, locks))
+    Ok(())
 }
 
 /// Looks for the saved result of a nested call. While the outer function has the lock, nobody else saves one.
@@ -175,6 +132,9 @@ async fn look_for_result(
     result_key: &Key,
     (started, until): (Time, Time),
 ) -> Result<(), NoLock> {
+    if let Some(result) = engine.watchdog.unsaved_result(result_key) {
+        return Err(NoLock::Done(result));
+    }
     loop {
         let error = match engine.store.result(request.lock(result_key, "", request.terms.command_timeout)).await {
             Ok(None) => return Ok(()),

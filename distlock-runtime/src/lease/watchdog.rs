@@ -178,7 +178,7 @@ impl Watchdog {
     /// Saves the result of a nested call under the lock of the outer one. Returns once it's saved, or the lock is lost. If the future is
     /// dropped, this goes on.
     pub(crate) async fn save_nested(&self, lease: &Lease, result: Arc<CallResult>) {
-        let (root, (saved, answer)) = (lease.root(), oneshot::channel());
+        let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
         let acquisition = root.acquisition().saving(Some(result));
         self.keep_result(&acquisition);
         self.shared.release(Leftover::nested(acquisition, saved), Time::now());

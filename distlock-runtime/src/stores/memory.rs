@@ -10,6 +10,7 @@ use std::task::Poll;
 use futures_util::task::AtomicWaker;
 
 use self::locks::{Locks, Wakers};
+use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported, WaitEvent, each,
@@ -97,6 +98,10 @@ impl Store for MemoryStore {
             let held = self.step(|all, now| all.release(lock, now));
             Ok(Released { held, settled: true })
         })
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move { Ok(self.step(|all, now| (all.fencing_token_if_held(&lock, now), Wakers::new()))) })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
+use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError, Unsupported,
     WaitEvent,
@@ -184,6 +185,14 @@ impl Store for TestStore {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(self.batch(locks, answer, |answer| self.memory.release(locks, answer)))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            let is_answered = self.begin(lock.timeout).await?;
+            let token = self.memory.fencing_token(lock).await;
+            if is_answered { token } else { Err(unanswered(lock.timeout).await) }
+        })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

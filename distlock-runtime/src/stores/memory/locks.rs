@@ -122,6 +122,12 @@ impl Locks {
         (held, wakers)
     }
 
+    pub(super) fn fencing_token_if_held(&mut self, lock: &Lock<'_>, now: Time) -> Option<FencingToken> {
+        let held = self.state(lock.key, now).is_held_by(lock.token);
+        self.forget_unused(lock.key);
+        self.fencing_token(&Lock { fenced: held, ..*lock })
+    }
+
     /// Removes a caller from the holders and from the queue.
     fn remove(&mut self, lock: &Lock<'_>, now: Time) -> Wakers {
         let state = self.state(lock.key, now);

@@ -3,7 +3,7 @@
 use tokio_postgres::types::Type;
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 10;
+pub(super) const COUNT: usize = 11;
 
 /// A query, which a connection prepares when it first needs it.
 pub(super) struct Query {
@@ -20,6 +20,7 @@ pub(super) struct Queries {
     pub(super) renew_saving: Query,
     pub(super) release: Query,
     pub(super) release_several: Query,
+    pub(super) fence: Query,
     pub(super) result: Query,
     pub(super) forget: Query,
     pub(super) notify: Query,
@@ -60,6 +61,11 @@ impl Queries {
                  FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
                 &[TEXTS, TEXTS, Type::BOOL_ARRAY],
             ),
+            fence: query(
+                "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
+                 WHERE key = $1 AND token = $2 AND expires > clock_timestamp() RETURNING fence",
+                &[TEXT, TEXT],
+            ),
             result: query("SELECT public.distlock_result($1)", &[TEXT]),
             forget: query(
                 "DELETE FROM public.distlock_results WHERE key = $1 RETURNING expires > clock_timestamp()",
@@ -77,9 +83,20 @@ mod tests {
 
     #[test]
     fn a_connection_has_a_place_for_each_prepared_query() {
-        let Queries { acquire, ask, renew, renew_saving, release, release_several, result, forget, notify, clean } =
-            Queries::new("public");
-        let all = [acquire, ask, renew, renew_saving, release, release_several, result, forget, notify, clean];
+        let Queries {
+            acquire,
+            ask,
+            renew,
+            renew_saving,
+            release,
+            release_several,
+            fence,
+            result,
+            forget,
+            notify,
+            clean,
+        } = Queries::new("public");
+        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify, clean];
         assert!(all.iter().map(|query| query.number).eq(0..COUNT));
     }
 }

@@ -365,6 +365,13 @@ impl Store for PostgresStore {
         Box::pin(self.release(locks, answer))
     }
 
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            let rows = self.query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout).await?;
+            Ok(column::<i64>(&rows)?.pop().and_then(|fence| FencingToken::new(fence.unsigned_abs())))
+        })
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.result, &[&lock.key], lock.timeout).await?;

@@ -222,6 +222,10 @@ impl Servers for Cluster {
         }
     }
 
+    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.mint(lock))).await
+    }
+
     async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
         self.ask_owner(lock, |node, lock| Box::pin(node.result(lock))).await
     }

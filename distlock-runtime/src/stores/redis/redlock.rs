@@ -115,6 +115,23 @@ impl Redlock {
         while is_last && round.next().await.is_some() {}
     }
 
+    /// Issues a fencing token for a lock that a majority still has.
+    async fn mint(&self, lock: Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
+        let mut round = Round::with_all(&self.nodes, |_| true, |_, node, _| ask::mint(node, requests.clone()));
+        let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
+        while !count.is_decided()
+            && let Some((node, answer)) = round.next().await
+        {
+            minted.extend(answer.iter().flatten());
+            count.add(node, answer.map(|token| token.is_some()));
+        }
+        if !count.outcome(&self.nodes)? {
+            return Ok(None);
+        }
+        self.raise(&requests, &minted).await.inspect(|token| self.identity.saw(*token))
+    }
+
     /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know it. Any later majority has one server in
     /// common with that. If the clock of a server is more than a day ahead, the others refuse its token. Then the next lower one counts.
     async fn raise(
@@ -255,5 +272,9 @@ impl Store for Redlock {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(self.release(locks, answer))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(self.mint(lock))
     }
 }

@@ -53,6 +53,12 @@ static RENEW_SHARE: Script = Script {
     has_result: |_| false,
     arguments: |command, lock, _| command.number(millis(lock.ttl)).mode(lock.mode),
 };
+pub(super) static MINT: Script = Script {
+    source: Source::new(include_str!("scripts/mint.lua")),
+    helpers: &[FENCE],
+    has_result: |_| false,
+    arguments: |command, _, identity| command.number(identity.highest_fence()),
+};
 pub(super) static FREE: Script = Script {
     source: Source::new(include_str!("scripts/free.lua")),
     helpers: &[],

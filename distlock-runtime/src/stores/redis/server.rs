@@ -16,7 +16,7 @@ use super::connector::{Connector, Setup, Target};
 use super::eval::too_few;
 use super::pool::Pool;
 use super::replicas::{Ready, Replicas};
-use super::scripts::{FREE, RELEASE, Script};
+use super::scripts::{FREE, MINT, RELEASE, Script};
 use super::store::Servers;
 use super::value::Value as OurValue;
 use crate::FencingToken;
@@ -356,6 +356,15 @@ impl Servers for Server {
         }
         // The future is in a box, so that the usual release needs no room for it.
         Box::pin(self.release_by_script(lock, answer, begin)).await
+    }
+
+    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
+        let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+        if let (Some(_), Some(replicas)) = (token, &self.replicas) {
+            replicas.confirm(&replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
+        }
+        Ok(token)
     }
 
     async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {

@@ -45,6 +45,8 @@ pub(super) trait Servers: fmt::Debug + Send + Sync + 'static {
 
     fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released, StoreError>> + Send;
 
+    fn mint(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<FencingToken>, StoreError>> + Send;
+
     fn result(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<String>, StoreError>> + Send;
 
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool, StoreError>> + Send;
@@ -230,6 +232,10 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(self.release(locks, answer))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move { self.servers.mint(&lock).await.inspect(|token| self.identity.saw(*token)) })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

@@ -90,6 +90,19 @@ pub(super) async fn set_missing(place: usize, node: Arc<Node>, requests: Request
     join_all(requests.iter().map(set_one)).await;
 }
 
+/// Issues a fencing token if the server has one of the values of a lock.
+pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>, StoreError> {
+    let question = node.ask(timeout_of(&requests));
+    for request in requests.iter() {
+        let answer = node.server.mint(&request.lock()).await;
+        question.answered(&answer);
+        if !matches!(answer, Ok(None)) {
+            return answer;
+        }
+    }
+    Ok(None)
+}
+
 /// Raises the last fencing tokens of all locks. Says whether the server accepts the token.
 pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingToken) -> Result<bool, StoreError> {
     let question = node.ask(timeout_of(&requests));

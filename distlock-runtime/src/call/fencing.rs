@@ -1,0 +1,58 @@
+//! The fencing token of a nested call, if no outer call has one for all of its keys.
+
+use super::engine::Engine;
+use super::wait::AGAIN;
+use crate::clock::Time;
+use crate::lease::Lease;
+use crate::store::{Lock, StoreError};
+use crate::{FencingToken, LockError, LostReason};
+
+/// Gets one token for all locks under `lease`: above each earlier token of these keys, and below each later one.
+///
+/// The keys may be on different servers. So each issues a token, the highest one counts, and the other keys then catch up with it.
+pub(super) async fn issue(engine: &Engine, lease: &Lease, until: Time) -> Result<FencingToken, LockError> {
+    let mut issued = Vec::new();
+    for root in lease.roots() {
+        let locks = root.acquisition().locks(root.request().terms.command_timeout);
+        for (index, lock) in locks.iter().enumerate() {
+            let held = HeldLock { root, index, lock: Lock { fenced: true, ..*lock } };
+            issued.push((held.next_token(engine, until).await?, held));
+        }
+    }
+    let highest = issued.iter().map(|(token, _)| *token).max().unwrap_or(FencingToken::MIN);
+    for (token, held) in issued {
+        if token < highest && held.next_token(engine, until).await? < highest {
+            let text = "its tokens lag behind those of another key of the call; lock all keys in the calling function";
+            return Err(held.error(1, StoreError::permanent(text)));
+        }
+    }
+    Ok(highest)
+}
+
+struct HeldLock<'a> {
+    root: &'a Lease,
+    index: usize,
+    lock: Lock<'a>,
+}
+
+impl HeldLock<'_> {
+    async fn next_token(&self, engine: &Engine, until: Time) -> Result<FencingToken, LockError> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match engine.store.fencing_token(self.lock).await {
+                Ok(Some(token)) => return Ok(token),
+                Ok(None) => {
+                    self.root.lose(LostReason::Gone, self.index);
+                    return Err(self.root.lost_error(LostReason::Gone));
+                }
+                Err(error) if error.is_transient() && Time::now() < until => engine.pause(AGAIN).await?,
+                Err(error) => return Err(self.error(attempts, error)),
+            }
+        }
+    }
+
+    fn error(&self, attempts: u32, source: StoreError) -> LockError {
+        LockError::Store { operation: format!("get a fencing token for lock `{}`", self.lock.key), attempts, source }
+    }
+}

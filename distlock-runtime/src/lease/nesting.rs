@@ -1,0 +1,88 @@
+//! The lease of a nested call. It has no deadline of its own, and lasts while all its outer leases do.
+
+use std::sync::{Arc, PoisonError, Weak};
+
+use tokio::sync::RwLock;
+
+use super::Lease;
+use super::phase::Phase;
+use crate::FencingToken;
+use crate::clock::Time;
+use crate::key::Key;
+use crate::request::Request;
+
+impl Lease {
+    /// The lease of a call whose keys are held by the `outer` leases.
+    pub(crate) fn nested(request: Arc<Request>, outer: Vec<Lease>) -> Lease {
+        let Some(first) = outer.first() else { return Lease::none() };
+        // A fencing token is valid only for the keys of its own lease.
+        let has_all_keys = |lease: &&Lease| request.keys.iter().all(|key| lease.has_key(key));
+        let token =
+            outer.iter().flat_map(Lease::with_outer).filter(has_all_keys).filter_map(Lease::any_fencing_token).max();
+        let (acquired, acquisition) = (first.0.acquired, first.0.acquisition.clone().taken_over(request));
+        let lease = Lease::with(acquisition, token, outer.into(), acquired, Phase::Until(Time::FAR_FUTURE));
+        for outer in &lease.0.outer {
+            let mut nested = outer.0.nested.lock().unwrap_or_else(PoisonError::into_inner);
+            nested.retain(|nested| nested.strong_count() > 0);
+            nested.push(Arc::downgrade(&lease.0));
+        }
+        lease
+    }
+
+    pub(crate) fn is_nested(&self) -> bool {
+        !self.0.outer.is_empty()
+    }
+
+    pub(crate) fn is(&self, other: &Lease) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(crate) fn has_key(&self, key: &Key) -> bool {
+        self.request().keys.iter().any(|held| held == key)
+    }
+
+    /// This lease and all that it depends on, each once.
+    pub(crate) fn with_outer(&self) -> Vec<&Lease> {
+        let (mut all, mut open) = (Vec::<&Lease>::new(), vec![self]);
+        while let Some(lease) = open.pop() {
+            if !all.iter().any(|known| lease.is(known)) {
+                all.push(lease);
+                open.extend(&lease.0.outer);
+            }
+        }
+        all
+    }
+
+    /// Those of [`with_outer`](Self::with_outer) that the watchdog renews. There is at least one.
+    pub(crate) fn roots(&self) -> Vec<&Lease> {
+        self.with_outer().into_iter().filter(|lease| !lease.is_nested()).collect()
+    }
+
+    /// The root that holds `key`.
+    pub(crate) fn root_of(&self, key: &Key) -> &Lease {
+        self.0.outer.iter().find(|outer| outer.has_key(key)).map_or(self, |outer| outer.root_of(key))
+    }
+
+    /// Sets a token that was issued for the keys of all roots. The outer calls get it too, or their later writes would be refused.
+    pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
+        for lease in self.with_outer() {
+            let mut known = lease.0.fencing_token.lock().unwrap_or_else(PoisonError::into_inner);
+            *known = (*known).max(Some(token));
+        }
+    }
+
+    pub(super) fn wake_nested(&self) {
+        let nested = std::mem::take(&mut *self.0.nested.lock().unwrap_or_else(PoisonError::into_inner));
+        for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
+            nested.wake_body();
+            nested.wake_nested();
+        }
+    }
+
+    /// What nested calls for `key` lock among themselves.
+    pub(crate) fn nested_lock(&self, key: &Key) -> Option<&Arc<RwLock<()>>> {
+        let keys = &self.request().keys;
+        let locks = self.0.nested_locks.get_or_init(|| keys.iter().map(|_| Arc::default()).collect());
+        locks.get(keys.iter().position(|known| known == key)?)
+    }
+}

@@ -1,0 +1,21 @@
+-- Issues a new fencing token for an exclusive lock that is still ours.
+--
+-- KEYS[1]  the lock
+-- KEYS[2]  its last fencing token
+-- ARGV[1]  our value: token and owner
+-- ARGV[2]  the highest fencing token that our store has seen
+--
+-- Returns  the fencing token, or 0 if the lock is not ours
+
+-- include fence
+
+local held = redis.call('GET', KEYS[1])
+if held ~= ARGV[1] and held ~= ARGV[1] .. '+' then
+  return 0
+end
+local token = next_fence(KEYS[2], ARGV[2])
+if token == nil then
+  return no_fence(KEYS[2])
+end
+mint(KEYS[2], token)
+return token
