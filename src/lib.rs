@@ -1,11 +1,11 @@
-//! distlock makes calls to an async function take turns, across all your processes and machines. With `idempotent`, a repeated call gets the
+//! distlock is a distributed lock for async functions, across all your processes and machines. With `idempotent`, a repeated call gets the
 //! first one's result, and your function doesn't run again. You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and Redis
-//! keeps locks and results.
+//! or PostgreSQL keeps locks and results.
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
 //!
-//! #[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h")]
+//! #[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish)]
 //! async fn pay(id: u64) -> Result<String, LockError> {
 //!     // At most one call for each `id` is here at a time. If it succeeds, the others get its receipt.
 //!     Ok(format!("receipt for order {id}"))
@@ -27,7 +27,9 @@
 //! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
 //! | connect to Redis, Sentinel, a cluster, several servers or PostgreSQL | [`LockManagerBuilder::url`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
-//! | let the work be done again | [`LockManager::forget`] |
+//! | finish the work when its caller leaves | [`OnDrop`] |
+//! | do blocking work under the lock | [`Lease::spawn_blocking`] |
+//! | let the work be done again | [`LockManager::forget`], [`key!`] |
 //! | lock without the attribute | [`LockManager::lock`] |
 //! | know why a call failed | [`LockError`] |
 //! | keep a late writer from overwriting newer data | [`FencingToken`] |
@@ -38,7 +40,7 @@
 //!
 //! # Cargo features
 //!
-//! - `idempotent`, on by default: saved results. It needs the crates `serde` and `serde_json`.
+//! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and `sha2`.
 //! - `tls`: `rediss://` URLs.
 //! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
 //! - `metrics`: counters and histograms through the crate `metrics`.
@@ -54,19 +56,47 @@
 
 pub use distlock_macros::distributed_lock;
 pub use distlock_runtime::{
-    Backoff, FencingToken, Key, Lease, LockError, LockEvent, LockEventKind, LockGuard, LockManager, LockManagerBuilder,
-    LockRequest, LostReason, MemoryStore, Mode, OnLost, Release, ServerCheck, store,
+    Backoff, DetachableRequest, FencingToken, Key, Lease, LockError, LockEvent, LockEventKind, LockGuard, LockManager,
+    LockManagerBuilder, LockRequest, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, ServerCheck, store,
 };
 
-#[cfg(feature = "idempotent")]
-pub use distlock_runtime::IdempotentRequest;
 #[cfg(feature = "conformance")]
 pub use distlock_runtime::conformance;
 #[cfg(feature = "postgres")]
 pub use distlock_runtime::postgres;
+#[cfg(feature = "idempotent")]
+pub use distlock_runtime::{IdempotentRequest, track_replay};
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};
 
+/// Makes the [`Key`] that the attribute makes of the same template, for [`LockManager::forget`] and [`LockManager::lock`].
+///
+/// Placeholders name variables in scope. Unlike `format!`, this percent-encodes their values as the attribute does.
+///
+/// # Errors
+///
+/// [`LockError::InvalidKey`] if a value is empty, or the key is too long.
+///
+/// # Examples
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+/// # let locks = distlock::LockManager::in_memory();
+/// let code = "50%off";
+/// let key = distlock::key!("coupon:<code>")?;
+/// assert_eq!(key.as_str(), "coupon:50%25off");
+/// locks.forget(key).await?;
+/// # Ok(()) }
+/// ```
+#[macro_export]
+macro_rules! key {
+    ($template:literal $(,)?) => {
+        $crate::__key!($crate, $template)
+    };
+}
+
+#[doc(hidden)]
+pub use distlock_macros::key as __key;
 #[doc(hidden)]
 pub use distlock_runtime::private as __private;
 

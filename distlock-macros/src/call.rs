@@ -33,6 +33,7 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     let key = keys(spec);
     let (late_options, options) = options(spec);
     let here = spec.is_idempotent().then(|| quote_spanned!(mixed=> .in_function(|| ())));
+    let result_name = spec.name.as_ref().map(|name| quote_spanned!(mixed=> .name(#name)));
     let fingerprint = spec.fingerprint.as_ref().map(fingerprint);
     let call = quote_spanned! {mixed=>
         #krate::__private::Call::new(
@@ -42,6 +43,7 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
             #krate::__private::concat!(#krate::__private::module_path!(), "::", #name),
         )
         #here
+        #result_name
         #fingerprint
     };
     let before = quote_spanned!(mixed=> #key #late_options);
@@ -132,12 +134,12 @@ fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
 // Output:
 //     let __distlock_key = KeyBuilder::new()
 //         .literal("order:")
-//         .value("order.id", format_args!("{}", order.id), '/')
+//         .value("order.id", format_args!("{}", key_part(&order.id)), '/')
 //         .literal("/");
 //     let __distlock_key = __distlock_key
 //         .last_value("shard", format_args!("{:02}", shard))
 //         .finish();
-fn key(krate: &Path, key: &Key) -> TokenStream {
+pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
     let mixed = Span::mixed_site();
     match key {
         Key::Expression(expr) => {
@@ -167,6 +169,13 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
     match piece {
         Piece::Literal(text) => quote_spanned!(mixed=> .literal(#text)),
         Piece::Placeholder(Placeholder { text, expr, format, .. }) => {
+            let expr = if format.value() == "{}" {
+                let place = mixed.located_at(format.span());
+                let (private, expr) = (private(krate, place), operand(expr, place));
+                quote_spanned!(place=> #private::key_part(&#expr))
+            } else {
+                expr.to_token_stream()
+            };
             let value = quote_spanned!(mixed=> #text, #krate::__private::format_args!(#format, #expr));
             if let Some(Piece::Literal(text)) = next {
                 let next = text.chars().next();

@@ -27,7 +27,10 @@ pub(crate) struct Spec {
     pub(crate) lease: Option<Ident>,
     pub(crate) fencing_token: Option<Ident>,
     pub(crate) or_else: Option<Expr>,
+    pub(crate) name: Option<Expr>,
     pub(crate) fingerprint: Option<Expr>,
+    /// The name `on_drop`, if its value is `finish`.
+    pub(crate) finish_on_drop: Option<Ident>,
 }
 
 impl Spec {
@@ -35,6 +38,7 @@ impl Spec {
     pub(crate) fn mentions(&self) -> Mentions {
         let mut mentions = Mentions::default();
         mentions.add(self.manager.to_token_stream());
+        mentions.add(self.name.to_token_stream());
         mentions.add(self.fingerprint.to_token_stream());
         if let Keys::Expression(keys) = &self.keys {
             mentions.add(keys.to_token_stream());
@@ -68,11 +72,12 @@ impl Spec {
     }
 }
 
-pub(crate) fn check(args: Args, function: &Function) -> syn::Result<Spec> {
+pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
+    name_in_place_of_key(&mut args);
     let mut mistakes = args.mistakes;
     let keys = key::check(args.key, args.keys, args.global.given().as_ref(), function, &mut mistakes);
     sharing(&args.mode, &args.permits, [&args.fencing_token, &args.idempotent], &mut mistakes);
-    saving(&args.idempotent, &args.fingerprint, &mut mistakes);
+    saving(&args.idempotent, [&args.name, &args.fingerprint], &mut mistakes);
     let options = [
         option(args.ttl, options::ttl, &mut mistakes),
         option(args.retry, options::retry, &mut mistakes),
@@ -106,7 +111,10 @@ pub(crate) fn check(args: Args, function: &Function) -> syn::Result<Spec> {
         lease: checked(args.lease, |lease| binding(lease, function), &mut mistakes),
         fencing_token: checked(args.fencing_token, |token| binding(token, function), &mut mistakes),
         or_else: checked(args.or_else, closure, &mut mistakes),
+        name: checked(args.name, result_name, &mut mistakes),
         fingerprint: checked(args.fingerprint, expression, &mut mistakes),
+        finish_on_drop: word(args.on_drop, words::on_drop, &mut mistakes)
+            .and_then(|(name, value)| matches!(value, Value::Word(Word::Finish)).then_some(name)),
     };
     mistakes.or(spec)
 }
@@ -140,17 +148,37 @@ fn is_idempotent(options: &[(Ident, Value)]) -> bool {
     options.iter().any(|(name, _)| name == "idempotent")
 }
 
-fn saving(idempotent: &Slot<Expr>, fingerprint: &Slot<Expr>, mistakes: &mut Mistakes) {
+fn saving(idempotent: &Slot<Expr>, of_a_result: [&Slot<Expr>; 2], mistakes: &mut Mistakes) {
     if let (Slot::Filled(idempotent), false) = (idempotent, cfg!(feature = "idempotent")) {
         mistakes.under(
             &idempotent.name,
             "`idempotent` needs the Cargo feature `idempotent` of distlock, which is on by default",
         );
     }
-    if let (true, Slot::Filled(fingerprint)) = (idempotent.is_empty(), fingerprint) {
-        let message = "`fingerprint` belongs to a saved result; add `idempotent = \"24h\"`, or leave it out";
-        mistakes.under(&fingerprint.name, message);
+    for slot in of_a_result {
+        if let (true, Slot::Filled(Given { name, .. })) = (idempotent.is_empty(), slot) {
+            mistakes.under(
+                name,
+                format!("`{name}` belongs to a saved result; add `idempotent = \"24h\"`, or leave it out"),
+            );
+        }
     }
+}
+
+/// Other libraries call the key `name`.
+fn name_in_place_of_key(args: &mut Args) {
+    if let (Slot::Filled(given), true) = (&args.name, args.key.is_empty() && args.keys.is_empty()) {
+        args.mistakes.under(&given.name, "`name` identifies a saved result, and not the lock; did you mean `key`?");
+        (args.key, args.name) = (Slot::Spoiled, Slot::Spoiled);
+    }
+}
+
+fn result_name(Given { value, .. }: Given<Expr>) -> syn::Result<Expr> {
+    let is_name = |text: String| !text.trim().is_empty() && text.len() <= 1_024;
+    if Literal::of(&value).is_none_or(|literal| literal.text().is_some_and(is_name)) {
+        return Ok(value);
+    }
+    Err(Error::new_spanned(value, "`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`"))
 }
 
 fn checked<T>(

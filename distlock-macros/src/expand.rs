@@ -12,7 +12,7 @@ use crate::function::Function;
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 use crate::returning::{self, Shape};
-use crate::types;
+use crate::{detach, types};
 
 // Input:
 //     #[distributed_lock(key = "order:<id>", ttl = "30s", lease = lease)]
@@ -51,17 +51,24 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     for spec in [spec].into_iter().chain(lower) {
         leases.push(bind_leases(&mut function, spec));
     }
-    let inner = match function.shape {
+    let on_drop = detach::requested(spec, lower);
+    let mut inner = match function.shape {
         Shape::Async => block(&function, &params, &used, spec, lower),
-        Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, output),
+        Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, on_drop.is_some()),
     };
+    if on_drop.is_some() {
+        inner = quote_spanned!(Span::mixed_site()=> __distlock_start.mark(#inner));
+    }
+    let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
     let nested = lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
-        let (call, run) = locked(&function, &seen, spec, leases, &inner);
+        let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
         let head = (function.shape == Shape::Async).then(|| quote!(async move));
-        quote_spanned!(output=> #head { #call #run })
+        quote_spanned!(output=> #head { #call #run #awaited })
     });
-    let (call, run) = locked(&function, &seen, spec, leases.first().map_or(&[], Vec::as_slice), &nested);
-    let mut body = quote!(#call #run);
+    let (call, run) =
+        locked(&function, &seen, spec, leases.first().map_or(&[], Vec::as_slice), &nested, on_drop.is_some());
+    let run = finish_on_drop(run, on_drop, &spec.krate);
+    let mut body = quote!(#call #run #awaited);
     if function.shape == Shape::Boxed {
         let private = private(&spec.krate, output);
         body = quote_spanned!(output=> #private::Box::pin({ #body }));
@@ -69,6 +76,22 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     let body = braces(&function, body);
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(Span::mixed_site()=> #(#attrs)* #vis #sig #body)
+}
+
+// Input:
+//     run(.., __distlock_start.mark(BODY), ..)
+//
+// Output:
+//     let (__distlock_started, __distlock_start) = Started::pair();
+//     finish_on_drop(__distlock_started, run(..))
+fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> TokenStream {
+    let Some(on_drop) = on_drop else { return run };
+    let place = Span::mixed_site().located_at(on_drop.span());
+    let private = private(krate, place);
+    quote_spanned! {place=>
+        let (__distlock_started, __distlock_start) = #private::Started::pair();
+        #private::finish_on_drop(__distlock_started, #run)
+    }
 }
 
 /// The user's braces around code of ours. Where something starts and ends decides whose it is, and so which lints
@@ -113,18 +136,15 @@ fn locked(
     spec: &Spec,
     leases: &[Ident],
     inner: &TokenStream,
+    may_detach: bool,
 ) -> (TokenStream, TokenStream) {
     let mixed = Span::mixed_site();
-    let is_async = function.shape == Shape::Async;
     let call = call::bind(function, seen, spec, !leases.is_empty());
     let bind = quote_spanned!(mixed=> #call #(let #leases = __distlock_call.lease();)*);
-    let run = run(function, spec, inner);
-    let output = output(function);
-    let awaited = is_async.then(|| quote_spanned!(output=> .await));
-    (bind, quote!(#run #awaited))
+    (bind, run(function, spec, inner, may_detach))
 }
 
-fn run(function: &Function, spec: &Spec, inner: &TokenStream) -> TokenStream {
+fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {
     let output = output(function);
     let private = private(&spec.krate, output);
     let saving = spec.is_idempotent().then(|| {
@@ -141,7 +161,7 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream) -> TokenStream {
         return quote_spanned!(output=> #private::run(__distlock_call, #inner, #private::by_outcome()#saving));
     };
     let owning = returning::owning(or_else);
-    let or_else = if function.shape == Shape::Async { or_else } else { &owning };
+    let or_else = if function.shape == Shape::Async && !may_detach { or_else } else { &owning };
     // What the closure must satisfy is asked for where it stands.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
@@ -216,8 +236,9 @@ fn two_statements(body: &TokenStream) -> TokenStream {
 ///
 /// A closure has no caller for `#[track_caller]`. Where that is asked for, and the type of the future is not to be
 /// coerced, a block does as well: a `return` of another type than our future's is an error of the compiler.
-fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, place: Span) -> TokenStream {
+fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, may_detach: bool) -> TokenStream {
     let Function { sig, body, .. } = function;
+    let place = output(function);
     let moves = params::move_all(sig, params, used);
     let body = returning::touch(sig, body.clone(), used);
     let block = braces(function, two_statements(&body));
@@ -226,7 +247,8 @@ fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, p
         if let ReturnType::Type(_, ty) = &mut output {
             types::erase_impl_traits(ty);
         }
-        output
+        let output = output.into_token_stream();
+        if may_detach { detach::with_static_lifetimes(output) } else { output }
     });
     let private = private(krate, place);
     let tracked = function.attrs.iter().any(|attr| attr.path().is_ident("track_caller"));

@@ -47,6 +47,16 @@ pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> Tok
     })
 }
 
+/// Makes words mean the variables that are in scope at `place`.
+pub(crate) fn in_scope_of(tokens: TokenStream, place: Span) -> TokenStream {
+    each(tokens, &mut |mut token| {
+        if let TokenTree::Ident(_) | TokenTree::Literal(_) = token {
+            token.set_span(place);
+        }
+        token
+    })
+}
+
 fn each(tokens: TokenStream, change: &mut dyn FnMut(TokenTree) -> TokenTree) -> TokenStream {
     let changed = tokens.into_iter().map(|token| {
         let TokenTree::Group(group) = token else { return change(token) };

@@ -10,7 +10,9 @@ mod mistakes;
 mod function;
 mod returning;
 mod check;
+mod detach;
 mod key;
+mod key_macro;
 mod template;
 mod unfilled;
 mod varying;
@@ -38,6 +40,13 @@ use crate::mistakes::Mistakes;
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     attribute(args.into(), item.into()).into()
+}
+
+/// What `distlock::key!` expands to.
+#[doc(hidden)]
+#[proc_macro]
+pub fn key(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    key_macro::expand(input.into()).into()
 }
 
 /// What was written stays, also if it can't be locked, so that one mistake is one error.
@@ -70,6 +79,9 @@ fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn
     match check(args) {
         Ok(spec) => {
             check::bindings([&spec].into_iter().chain(&lower), &mut mistakes);
+            if detach::requested(&spec, &lower).is_some() {
+                detach::check(function, &mut mistakes);
+            }
             mistakes.or((spec, lower))
         }
         Err(mut error) => {

@@ -12,10 +12,12 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("backoff", "\"50ms..800ms\""),
     ("wait", "\"5s\""),
     ("idempotent", "\"24h\""),
+    ("name", "\"pay\""),
     ("fingerprint", "amount"),
     ("watchdog", "false"),
     ("max_hold", "\"5m\""),
     ("on_lost", "finish"),
+    ("on_drop", "finish"),
     ("release", "background"),
     ("or_else", "|error| .."),
     ("lease", "lease"),
@@ -29,7 +31,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
 
 /// What other libraries, and habit, call our arguments.
 const ALIASES: &[(&str, &[&str])] = &[
-    ("key", &["name", "id", "lock", "lock_name", "resource"]),
+    ("key", &["id", "lock", "lock_name", "resource"]),
     ("ttl", &["expire", "expires", "expiry", "lease_time", "duration", "ex", "px"]),
     ("retry", &["retries", "attempts", "tries", "max_retries", "max_attempts"]),
     ("backoff", &["delay", "retry_delay", "retry_interval", "sleep"]),
@@ -38,6 +40,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("max_hold", &["max_lease", "hold", "max_time", "deadline"]),
     ("idempotent", &["idempotency", "idempotency_key", "once", "dedup", "deduplicate", "remember", "cache"]),
     ("fingerprint", &["payload", "request_hash", "hash"]),
+    ("on_drop", &["on_cancel", "on_disconnect", "detach", "shield", "spawn"]),
     ("release", &["unlock", "async_release"]),
     ("or_else", &["fallback", "on_error", "default"]),
     ("fencing_token", &["token", "fence", "fencing"]),
@@ -56,7 +59,8 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["prefix"], "set one prefix for all keys, with `LockManager::builder().prefix(..)`"),
     (
         &["every", "interval", "schedule", "cron"],
-        "to run a job once per interval, write `idempotent = \"23h\"`, and call the function from a timer",
+        "to run a job once per interval, put the period into the key, as in `key = \"report:<day>\", idempotent = \"7days\"`, \
+         and call the function from a timer",
     ),
     (
         &["skip_if_busy", "skip", "on_busy"],

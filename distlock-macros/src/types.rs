@@ -63,7 +63,6 @@ fn traits(bounds: &Punctuated<TypeParamBound, Token![+]>) -> impl Iterator<Item 
     })
 }
 
-/// Shows `visit` the type, and then each type inside what that has left. What a closure returns is not inside.
 /// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
 pub(crate) fn saved_reference(returned: &Type) -> Option<TypeReference> {
     let mut saved = match returned {
@@ -87,6 +86,23 @@ pub(crate) fn saved_reference(returned: &Type) -> Option<TypeReference> {
     found
 }
 
+/// Whether the type has a reference or a lifetime argument that isn't `'static`.
+pub(crate) fn borrows(ty: &Type) -> bool {
+    let is_borrow =
+        |argument: &GenericArgument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
+    let has_borrow = |segment: &PathSegment| matches!(&segment.arguments, PathArguments::AngleBracketed(list) if list.args.iter().any(is_borrow));
+    let mut found = false;
+    each(&mut ty.clone(), &mut |ty| {
+        found |= match ty {
+            Type::Reference(reference) => reference.lifetime.as_ref().is_none_or(|it| it.ident != "static"),
+            Type::Path(ty) => ty.path.segments.iter().any(has_borrow),
+            _ => false,
+        };
+    });
+    found
+}
+
+/// Shows `visit` the type, and then each type inside what that has left. What a closure returns is not inside.
 fn each(ty: &mut Type, visit: &mut dyn FnMut(&mut Type)) {
     visit(ty);
     match ty {

@@ -5,7 +5,7 @@ use syn::Expr;
 use crate::literal::Literal;
 use crate::suggest;
 
-/// What a word stands for: a variant of `OnLost`, `Release` or `Mode`.
+/// What a word stands for: a variant of `OnLost`, `OnDrop`, `Release` or `Mode`.
 #[derive(Clone, Copy, PartialEq)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) enum Word {
@@ -32,6 +32,12 @@ const ON_LOST: Words = Words {
     known: &[("cancel", Word::Cancel, &[]), ("finish", Word::Finish, &[])],
 };
 
+const ON_DROP: Words = Words {
+    option: "on_drop",
+    listed: "`cancel` or `finish`",
+    known: &[("cancel", Word::Cancel, &["abort", "stop"]), ("finish", Word::Finish, &["complete", "detach", "spawn"])],
+};
+
 const RELEASE: Words = Words {
     option: "release",
     listed: "`confirmed` or `background`",
@@ -54,6 +60,10 @@ const MODE: Words = Words {
 
 pub(crate) fn on_lost(value: &Expr) -> Result<Word, String> {
     ON_LOST.judge(value)
+}
+
+pub(crate) fn on_drop(value: &Expr) -> Result<Word, String> {
+    ON_DROP.judge(value)
 }
 
 pub(crate) fn release(value: &Expr) -> Result<Word, String> {

@@ -4,28 +4,31 @@ mod run;
 mod outcome;
 #[cfg(feature = "idempotent")]
 mod saved;
+mod replay;
 mod acquire;
 mod wait;
 mod claim;
 mod nested;
 mod fencing;
 mod frames;
+mod blocking;
 mod guard;
 mod background;
 mod engine;
 
 pub(crate) use self::acquire::acquire_guard;
 pub(crate) use self::engine::Engine;
+pub(crate) use self::frames::HeldLocks;
 #[cfg(feature = "test-util")]
 pub(crate) use self::frames::held;
 #[cfg(test)]
 pub(crate) use self::frames::innermost;
 pub use self::guard::LockGuard;
 pub use self::outcome::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
-pub(crate) use self::run::{LeaseCell, Prepared, run};
 #[cfg(feature = "idempotent")]
-pub(crate) use self::saved::fingerprint;
+pub use self::replay::track_replay;
+pub(crate) use self::run::{LeaseCell, Prepared, run};
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
-pub(crate) use self::saved::text as saved_text;
+pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
 pub use self::saved::{Plain, Returned, Savable};

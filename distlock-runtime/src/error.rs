@@ -102,12 +102,12 @@ pub enum LockError {
     DifferentRequest {
         /// The key of the lock.
         key: String,
-        /// What is different: the function, its keys or the fingerprint.
+        /// What is different: the name or function, the keys or the fingerprint.
         reason: String,
     },
     /// The work was done before, but its saved result can't be used. The function didn't run again.
     ///
-    /// This happens if a new version of your program has changed the type, or if the result was too large to save. To allow the work
+    /// This happens if a new version of your program has changed the type, or if the result was too large or didn't survive JSON. To allow the work
     /// to be done again, call [`LockManager::forget`](crate::LockManager::forget).
     #[non_exhaustive]
     UnreadableResult {

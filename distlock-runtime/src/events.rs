@@ -50,6 +50,8 @@ enum Event<'a> {
     Ended { held_for: Duration },
     ReleaseFailed(&'a StoreError),
     CleanedUp(CleanUp),
+    Dropped,
+    NotSaved(&'a str),
 }
 
 /// What became of something that a call had left behind.
@@ -117,6 +119,19 @@ impl Reporter<'_> {
         self.tell(Event::Replayed { waited });
     }
 
+    /// An idempotent call was dropped while its function ran.
+    pub(crate) fn dropped(self) {
+        self.tell(Event::Dropped);
+        let text = "an idempotent call was dropped while its function ran, so the next call may repeat the work; \
+                    set `on_drop = finish`, and call `shutdown` before the runtime ends";
+        event!(warn, self, "dropped", {}, "{text}");
+    }
+
+    /// The store has kept refusing a result.
+    pub(crate) fn saving_refused(self, error: &StoreError, consequence: &str) {
+        self.not_saved(&format!("{}; {consequence}", self.text(error)));
+    }
+
     /// A result couldn't be saved yet.
     pub(crate) fn saving_failed(self, error: &StoreError) {
         let text = "the result of the call couldn't be saved, trying again";
@@ -129,6 +144,7 @@ impl Reporter<'_> {
 
     /// A result could not be saved, or not as it is.
     pub(crate) fn not_saved(self, why: &str) {
+        self.tell(Event::NotSaved(why));
         event!(error, self, "not saved", {}, "the result of the call can't be saved: {why}");
     }
 
@@ -289,6 +305,8 @@ impl From<Event<'_>> for LockEventKind {
             Event::CleanedUp(CleanUp::Freed) => LockEventKind::Reclaimed { freed: true },
             Event::CleanedUp(CleanUp::NothingThere) => LockEventKind::Reclaimed { freed: false },
             Event::CleanedUp(CleanUp::LeftToExpire) => LockEventKind::LeftToExpire,
+            Event::Dropped => LockEventKind::Dropped {},
+            Event::NotSaved(why) => LockEventKind::NotSaved { reason: why.to_owned() },
         }
     }
 }
@@ -332,7 +350,7 @@ impl Drop for Search<'_> {
 }
 
 /// Runs code of the application. If that panics, this returns the text of the panic.
-fn contained(work: impl FnOnce()) -> Result<(), String> {
+pub(crate) fn contained(work: impl FnOnce()) -> Result<(), String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("not with a text").to_owned();

@@ -6,7 +6,7 @@ use crate::LockError;
 /// Names what is locked. A key is a text of 1 to 1,024 bytes.
 ///
 /// The attribute makes the key from your function's arguments. Without the attribute, pass a text to
-/// [`LockManager::lock`](crate::LockManager::lock). So you rarely need this type. If end users choose a part of your keys, look
+/// [`LockManager::lock`](crate::LockManager::lock). `distlock::key!` makes one from a template. If end users choose a part of your keys, look
 /// at [`LockError::is_invalid_key`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(String);
@@ -43,6 +43,12 @@ impl Key {
     /// Returns the key as a text.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+impl From<Key> for String {
+    fn from(key: Key) -> String {
+        key.0
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod phase;
 mod nesting;
+mod retention;
 mod timing;
 mod watchdog;
 mod thread;
@@ -28,16 +29,20 @@ use tokio::sync::{Notify, RwLock};
 
 use self::phase::{AtomicPhase, Phase};
 pub(crate) use self::release::{Outcome, release};
+pub(crate) use self::retention::Retention;
 pub(crate) use self::save::LOCK_WAS_LOST;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::save::TOMBSTONE;
 pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
 use crate::key::Key;
 use crate::request::{Acquisition, Request};
-use crate::{FencingToken, LockError, LostReason};
+use crate::{FencingToken, LockError, LostReason, events};
 
-/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and doesn't keep it alive.
+/// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and only
+/// [`spawn_blocking`](Self::spawn_blocking) keeps it alive.
 ///
 /// In an annotated function, `lease = lease` creates a variable of this type.
 ///
@@ -84,6 +89,7 @@ struct Inner {
     /// The calls that use this lease. They are woken when it ends, since another task may poll them by then.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
+    retention: Mutex<retention::State>,
     /// For each key, what its nested calls lock among themselves.
     nested_locks: OnceLock<Box<[Arc<RwLock<()>>]>>,
 }
@@ -122,6 +128,7 @@ impl Lease {
             body: Mutex::default(),
             nested: Mutex::default(),
             transaction: transaction::Transaction::default(),
+            retention: Mutex::new(retention::State::Open(Weak::new())),
             nested_locks: OnceLock::new(),
         }))
     }
@@ -296,10 +303,11 @@ impl Lease {
 
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.store(Time::now().as_nanos(), Ordering::Relaxed);
+        // Log first: the caller may exit the process as soon as it wakes. If the log panics, the caller must still wake.
+        let _ = events::contained(|| self.acquisition().reporter().lost(reason, self.held_for()));
         self.wake_body();
         self.wake_nested();
         self.0.lost.notify_waiters();
-        self.acquisition().reporter().lost(reason, self.held_for());
     }
 
     /// How long the lock has been held, or was held until it was lost.

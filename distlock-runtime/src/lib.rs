@@ -33,6 +33,8 @@ mod sim;
 
 pub use backoff::Backoff;
 pub use call::LockGuard;
+#[cfg(feature = "idempotent")]
+pub use call::track_replay;
 pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;
@@ -40,6 +42,6 @@ pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]
 pub use manager::IdempotentRequest;
-pub use manager::{LockManager, LockManagerBuilder, LockRequest};
+pub use manager::{DetachableRequest, LockManager, LockManagerBuilder, LockRequest, OnDrop};
 pub use options::{Mode, OnLost, Release};
 pub use stores::{MemoryStore, ServerCheck};

@@ -2,6 +2,8 @@ pub(crate) mod scope;
 mod builder;
 mod source;
 mod request;
+mod on_drop;
+pub(crate) mod finish;
 #[cfg(feature = "idempotent")]
 mod idempotent;
 
@@ -12,6 +14,7 @@ use std::time::Duration;
 pub use self::builder::LockManagerBuilder;
 #[cfg(feature = "idempotent")]
 pub use self::idempotent::IdempotentRequest;
+pub use self::on_drop::{DetachableRequest, OnDrop};
 pub use self::request::LockRequest;
 use crate::LockError;
 use crate::call::Engine;
@@ -107,6 +110,8 @@ impl LockManager {
 
     /// Removes the saved result of an idempotent call, so that the next one does the work again. Returns whether there was one.
     ///
+    /// The attribute percent-encodes some characters of its arguments. `distlock::key!("order:<id>")` makes the same key.
+    ///
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if it isn't a key.
@@ -150,7 +155,8 @@ impl LockManager {
     /// Ends the lock manager. New calls and waiting calls fail with [`LockError::ShuttingDown`]. Functions that hold a lock may
     /// go on for the time of `deadline`. Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
     ///
-    /// A guard counts like a running function, until it is released or dropped. Functions with `on_lost = finish` aren't stopped,
+    /// These count as running functions, too: a guard, a dropped call with `on_drop = finish`, and a closure of
+    /// [`Lease::spawn_blocking`](crate::Lease::spawn_blocking). Functions with `on_lost = finish` aren't stopped,
     /// but their locks are freed. If Redis can't be reached, this returns about two seconds after the deadline, and the locks
     /// expire.
     ///

@@ -11,8 +11,8 @@
 //! # impl From<LockError> for OrderError { fn from(error: LockError) -> Self { OrderError::Lock(error) } }
 //! # impl From<tokio_postgres::Error> for OrderError { fn from(error: tokio_postgres::Error) -> Self { OrderError::Database(error) } }
 //!
-//! #[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", lease = lease)]
-//! async fn pay(id: i64, database: &mut Client) -> Result<String, OrderError> {
+//! #[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+//! async fn pay(id: i64, mut database: Client) -> Result<String, OrderError> {
 //!     let transaction = database.transaction().await?;
 //!     postgres::hold(&transaction, &lease).await?;
 //!     transaction.execute("UPDATE orders SET paid = true WHERE id = $1", &[&id]).await?;

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "idempotent")]
 use std::any::type_name;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 
 pub use std::boxed::Box;
 
@@ -20,15 +20,42 @@ pub use crate::call::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by
 #[cfg(feature = "idempotent")]
 pub use crate::call::{Plain, Returned, Savable};
 use crate::events;
+pub use crate::manager::finish::{Started, finish_on_drop};
 use crate::manager::scope;
-use crate::request::{Acquisition, Identity};
+use crate::request::{Acquisition, Identity, ResultType};
+
+/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every `None` the same key.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
+    label = "use a value that identifies the work, such as an id",
+    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, all calls with `None` would share one lock and one result"
+)]
+pub trait KeyPart: Display {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Display + ?Sized> KeyPart for T {}
+
+/// The value of a placeholder.
+pub fn key_part<T: KeyPart + ?Sized>(value: &T) -> Shown<'_, T> {
+    Shown(value, T::fmt)
+}
+
+/// Is `Display` whatever `T` is, so that the compiler reports a wrong type once.
+#[allow(missing_debug_implementations)]
+pub struct Shown<'a, T: ?Sized>(&'a T, fn(&T, &mut fmt::Formatter<'_>) -> fmt::Result);
+
+impl<T: ?Sized> Display for Shown<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (self.1)(self.0, f)
+    }
+}
 
 /// The key of `key = expression`.
 ///
 /// # Errors
 ///
 /// [`LockError::InvalidKey`] if it is empty or too long, or fails to render.
-pub fn key_of<T: Display + ?Sized>(key: &T) -> Result<Key, LockError> {
+pub fn key_of<T: KeyPart + ?Sized>(key: &T) -> Result<Key, LockError> {
     Key::render(&key)
 }
 
@@ -46,7 +73,7 @@ pub fn keys<const N: usize>(keys: [Result<Key, LockError>; N]) -> Result<Keys, L
 /// # Errors
 ///
 /// As for [`keys`].
-pub fn keys_of<T: Display>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
+pub fn keys_of<T: KeyPart>(keys: impl IntoIterator<Item = T>) -> Result<Keys, LockError> {
     Keys::new(keys.into_iter().map(|key| key_of(&key)).collect::<Result<_, _>>()?)
 }
 
@@ -91,11 +118,13 @@ impl Call {
     #[cfg(feature = "idempotent")]
     #[must_use]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
-        let identity = self.identity.and_then(|identity| {
-            let fingerprint = Some(call::fingerprint(of)?);
-            Ok(Identity { fingerprint, ..identity })
-        });
-        Call { identity, ..self }
+        Call { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
+    }
+
+    /// What identifies the results of the function, in place of its path.
+    #[must_use]
+    pub fn name(self, name: &'static str) -> Call {
+        Call { identity: self.identity.and_then(|identity| identity.named(name.into())), ..self }
     }
 
     /// Where the function finds its lease once it runs.
@@ -103,11 +132,11 @@ impl Call {
         LeaseSource(self.lease.get_or_insert_default().clone())
     }
 
-    fn prepare(self) -> Result<Prepared, LockError> {
+    fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
         let Call { manager, keys, options, function, identity, lease } = self;
         let prepare = || {
             let engine = manager.map_or_else(scope::manager, Ok)?.engine;
-            let request = engine.request(keys?, &options, Some(function), identity?)?;
+            let request = engine.request(keys?, &options, Some(function), Identity { result_type, ..identity? })?;
             Ok(Prepared { engine, acquisition: Acquisition::new(request), lease })
         };
         prepare().inspect_err(|error| events::not_run(Some(function), error))
@@ -148,7 +177,8 @@ pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
 /// What is asked of the return type, or of `or_else`, is asked by [`by_outcome`] or [`or_else`] alone: a bound here would also
 /// be one of the future's type, and the compiler would complain twice.
 pub fn run<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> impl Future<Output = F::Output> {
-    call::run(|| call.prepare(), body, settling)
+    let result_type = settling.result_type();
+    call::run(move || call.prepare(result_type), body, settling)
 }
 
 /// Runs the body under the call's lock, with what [`or_else`] puts beside it.

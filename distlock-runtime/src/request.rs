@@ -1,8 +1,14 @@
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+mod identity;
+
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+#[cfg(feature = "idempotent")]
+pub(crate) use self::identity::Fingerprint;
+pub(crate) use self::identity::{Identity, ResultType};
 use crate::events::{CallContext, Reporter};
 use crate::key::{Key, Keys};
 use crate::options::Terms;
@@ -78,16 +84,6 @@ impl Request {
         let attempt = self.context.attempts() + 1;
         (attempt <= retry).then(|| backoff.longest_pause_after(attempt))
     }
-}
-
-/// What tells an idempotent call from others with the same key.
-#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-#[derive(Debug, Default)]
-pub(crate) struct Identity {
-    /// The path of the function. Nothing without the attribute.
-    pub(crate) function: Option<&'static str>,
-    /// A JSON text.
-    pub(crate) fingerprint: Option<String>,
 }
 
 /// What an idempotent call has returned, as it's saved under one of its keys.

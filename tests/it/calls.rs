@@ -113,6 +113,14 @@ impl Body {
         self.0.changed.notify_waiters();
     }
 
+    /// Polls `call` until the body runs, and drops it then.
+    pub(crate) async fn drop_midway(&self, call: impl Future) {
+        tokio::select! {
+            _ = Box::pin(call) => panic!("the call has ended early"),
+            () = self.runs() => {}
+        }
+    }
+
     /// Waits until the body runs.
     pub(crate) async fn runs(&self) {
         eventually("the body to begin", || async { self.is_running() }).await;

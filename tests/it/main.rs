@@ -29,6 +29,7 @@ mod conformance;
 mod acks;
 mod acquire;
 mod background;
+mod blocking;
 mod clock;
 mod cluster;
 #[cfg(feature = "thorough")]
@@ -38,6 +39,7 @@ mod cluster_links;
 #[cfg(feature = "thorough")]
 mod cluster_slots;
 mod connecting;
+mod disconnects;
 mod ending;
 mod events;
 mod exclusion;
@@ -57,10 +59,12 @@ mod observing;
 mod odd_stores;
 mod odd_callers;
 mod odd_runtimes;
+mod on_drop;
 mod passing_faults;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod reconnecting;
+mod records;
 mod redlock;
 #[cfg(feature = "thorough")]
 mod redlock_faults;

@@ -5,7 +5,8 @@ use crate::postgres;
 #[cfg(feature = "tls")]
 use crate::tls;
 use crate::{
-    clock, connecting, exclusion, fencing, going_down, isolated, kinds, observing, selftest, sentinel, waiting,
+    clock, connecting, disconnects, exclusion, fencing, going_down, isolated, kinds, observing, selftest, sentinel,
+    waiting,
 };
 
 type Role = fn(&[&str]);
@@ -15,6 +16,7 @@ const ROLES: &[(&str, Role)] = &[
     ("clock: hold many", clock::hold_many),
     ("clock: try once", clock::try_once),
     ("connecting: install twice", connecting::install_twice),
+    ("disconnects: serve", disconnects::serve),
     ("exclusion: work", exclusion::work),
     ("going down", going_down::go_down),
     ("isolated: hold", isolated::hold_until_lost),

@@ -1,7 +1,7 @@
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
@@ -135,7 +135,6 @@ impl LockGuard {
     /// Has the result of an idempotent call saved when the lock is released.
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
-        let result = result.filter(|_| !self.lease.is_saved_in_transaction());
         self.result = result.zip(request.terms.idempotent).zip(request.result_key()).map(|((text, keep), key)| {
             // Many may get it: all that wait in this process.
             Arc::new(CallResult { key: key.clone(), text: text.into(), keep, is_settled: AtomicBool::new(false) })
@@ -163,7 +162,7 @@ impl LockGuard {
     }
 
     /// Frees the lock, and waits until Redis has confirmed it. This takes no longer than the command timeout, and no longer than
-    /// the rest of the lease.
+    /// the rest of the lease. While a closure of [`Lease::spawn_blocking`] runs, this returns at once, and the lock is freed after it.
     ///
     /// # Errors
     ///
@@ -186,20 +185,23 @@ impl LockGuard {
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.lease.is_nested() { Box::pin(self.leave(how)).await } else { self.release_in_store(how).await }
+        if !self.lease.is_nested() && self.lease.seal() {
+            self.release_in_store(how).await
+        } else {
+            Box::pin(self.leave(how)).await
+        }
     }
 
-    /// Ends a call whose locks stay held.
+    /// Ends a call whose locks stay held, for an outer call or for work that retains them.
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
         self.lease.check().map_err(|reason| self.lost(reason))?;
         if let Some(result) = self.result.take() {
-            self.call.engine.watchdog.save_nested(&self.lease, result).await;
+            self.call.engine.watchdog.save_while_held(&self.lease, result).await;
         }
         self.lease.check().map_err(NotReleased::Lost)?;
-        let _ = self.lease.end();
         match &mut self.added {
-            Some(added) => added.release_in_store(how).await,
-            None => Ok(()),
+            Some(added) if added.lease.seal() => added.release_in_store(how).await,
+            _ => Ok(()),
         }
     }
 
@@ -287,10 +289,27 @@ impl LockGuard {
         self.call.engine.watchdog.unwatch(&self.lease);
         self.is_released = true;
     }
+
+    /// Moves all duties of this guard into a new one.
+    fn take(&mut self) -> LockGuard {
+        LockGuard {
+            lease: self.lease.clone(),
+            call: self.call.engine.clone().enter_again(),
+            is_released: self.is_released,
+            is_reported: self.is_reported,
+            result: self.result.take(),
+            front: self.front.take(),
+            nested_locks: mem::take(&mut self.nested_locks),
+            added: self.added.take(),
+        }
+    }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
+            return;
+        }
         if self.is_released {
             let _ = self.lease.end();
         } else {

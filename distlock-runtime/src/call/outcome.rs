@@ -1,8 +1,9 @@
 //! What a call returns if its function doesn't run to its end under the lock.
 
+use super::replay;
 use crate::LockError;
 use crate::lease::Lease;
-use crate::request::Request;
+use crate::request::{Request, ResultType};
 
 /// What a function may return whose lock can fail.
 #[diagnostic::on_unimplemented(
@@ -71,6 +72,7 @@ pub struct Fallback<R, G> {
 pub struct Saving<R> {
     pub(super) write: fn(&R, &Lease) -> Option<String>,
     pub(super) read: fn(&str, &Request) -> Result<R, LockError>,
+    pub(super) result_type: ResultType,
 }
 
 impl<R, G> Fallback<R, G> {
@@ -122,9 +124,19 @@ impl<R, G> Fallback<R, G> {
         (self.lost)(self.given, returned, error)
     }
 
-    /// What an idempotent call saves of what its function has returned. Nothing of a failure.
+    /// What an idempotent call saves of what its function has returned. Nothing of a failure, or if a transaction has saved it.
     pub(super) fn save(&self, returned: &R, lease: &Lease) -> Option<String> {
-        (self.saving.as_ref()?.write)(returned, lease)
+        (self.saving.as_ref().filter(|_| !lease.is_saved_in_transaction())?.write)(returned, lease)
+    }
+
+    pub(crate) fn result_type(&self) -> Option<ResultType> {
+        self.saving.as_ref().map(|saving| saving.result_type)
+    }
+
+    pub(super) fn note_replay(&self, replayed: bool) {
+        if self.saving.is_some() {
+            replay::note(replayed);
+        }
     }
 
     /// What an earlier call with the same key has returned.

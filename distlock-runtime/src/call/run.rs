@@ -100,7 +100,7 @@ pin_project! {
         Preparing { prepare: Option<P> },
         Refused { error: Option<LockError> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
-        Holding { guard: Option<LockGuard> },
+        Holding { guard: Running },
         Releasing { #[pin] releasing: R, returned: Option<T> },
         Done,
     }
@@ -141,7 +141,7 @@ where
                 PhaseProjection::Acquiring { acquiring, acquisition } => {
                     let acquired = ready!(this.part.in_scope(|| acquiring.poll(cx)));
                     match acquired.and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part)) {
-                        Ok(guard) => this.phase.set(Phase::Holding { guard: Some(guard) }),
+                        Ok(guard) => this.phase.set(Phase::Holding { guard: Running(Some(guard)) }),
                         Err(NoLock::Failed(error)) => break Ended::Failed(error),
                         Err(NoLock::Done(saved)) => break Ended::Replayed(saved, acquisition.clone()),
                     }
@@ -177,6 +177,21 @@ where
     }
 }
 
+/// The guard of a function that has started. It is taken out when the function ends, is stopped or panics.
+struct Running(Option<LockGuard>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
+            && lease.request().terms.idempotent.is_some()
+            && lease.is_held()
+        {
+            // The caller may be unwinding, and a second panic would abort the process.
+            let _ = events::contained(|| lease.acquisition().reporter().dropped());
+        }
+    }
+}
+
 enum Ended<T> {
     /// With how the lock was lost, if it was.
     Returned(T, Result<(), LockError>),
@@ -186,11 +201,13 @@ enum Ended<T> {
 
 impl<T> Ended<T> {
     fn settle<G>(self, settle: Fallback<T, G>) -> T {
+        settle.note_replay(false);
         match self {
             Ended::Returned(returned, Ok(())) => returned,
             Ended::Returned(returned, Err(lost)) => settle.lost(returned, lost),
             Ended::Replayed(saved, acquisition) => {
                 let replayed = settle.replay(&saved, &acquisition.request);
+                settle.note_replay(replayed.is_ok());
                 acquisition.reporter().replayed(replayed.as_ref().err());
                 replayed.unwrap_or_else(|error| settle.failed(error))
             }
@@ -212,7 +229,7 @@ fn begin_to_hold(guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) ->
 
 /// Polls the body while its lock is held. The guard comes back with what the body returned, after the body is gone.
 fn poll_holding<F: Future>(
-    place: &mut Option<LockGuard>,
+    Running(place): &mut Running,
     body: Pin<&mut Option<F>>,
     judged: bool,
     cx: &mut Context<'_>,

@@ -123,6 +123,15 @@ pub enum LockEventKind {
     },
     /// distlock couldn't free a lock. It stays until its `ttl` is over.
     LeftToExpire,
+    /// An idempotent call was dropped while its function ran. The next call may repeat the work: see [`OnDrop`](crate::OnDrop).
+    #[non_exhaustive]
+    Dropped {},
+    /// The function of an idempotent call has succeeded, but later calls won't get its result.
+    #[non_exhaustive]
+    NotSaved {
+        /// Why, and what later calls get instead.
+        reason: String,
+    },
 }
 
 /// How many events wait for a listener at most.

@@ -18,6 +18,8 @@ pub(super) fn count(subject: Reporter<'_>, event: Event<'_>) {
         Event::GaveUp { error, waited: time } => waited(error.label(), time),
         Event::Cancelled { waited: time } => waited("cancelled", time),
         Event::Replayed { waited: time } => waited("replayed", time),
+        Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject).to_vec()).increment(1),
+        Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject).to_vec()).increment(1),
         // Each lock counts, however many a call has.
         event => subject.keys.iter().for_each(|_| count_one(&labels(subject), event)),
     });
@@ -67,7 +69,12 @@ fn count_one(labels: &Labels, event: Event<'_>) {
             counter!("distlock_reclaims_total", result(value)).increment(1);
         }
         // These are about a call, and are counted once.
-        Event::Nested | Event::Replayed { .. } | Event::GaveUp { .. } | Event::Cancelled { .. } => {}
+        Event::Nested
+        | Event::Replayed { .. }
+        | Event::GaveUp { .. }
+        | Event::Cancelled { .. }
+        | Event::Dropped
+        | Event::NotSaved(_) => {}
     }
 }
 

@@ -1,9 +1,10 @@
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::leftover::{Leftover, Next};
 use super::release::release;
-use super::save::{LOCK_WAS_LOST, save};
+use super::save::{LOCK_WAS_LOST, give_up, save};
 use super::shared::Shared;
 use crate::clock::Time;
 use crate::store::{Released, StoreError};
@@ -23,34 +24,53 @@ impl Releases {
     }
 
     async fn run(mut self) {
-        let Some(leftover) = &mut self.leftover else { return };
+        if self.save_result().await.is_continue() {
+            self.release_locks().await;
+        }
+    }
+
+    /// Saves the result, if there is one. Breaks if the locks are to stay.
+    async fn save_result(&mut self) -> ControlFlow<()> {
+        let Some(leftover) = &mut self.leftover else { return ControlFlow::Break(()) };
+        let (store, acquisition) = (&*self.shared.store, leftover.acquisition.clone());
+        let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
+        let subject = acquisition.reporter();
+        let was_held = match save(store, &acquisition, leftover.is_late()).await {
+            Ok(is_saved) => is_saved,
+            Err(failed) if failed.is_refusal && leftover.is_refused_for_a_ttl(Time::now()) => {
+                give_up(store, &acquisition, &failed.error).await;
+                true
+            }
+            Err(failed) => {
+                subject.saving_failed(&failed.error);
+                if self.settle(Err(&failed.error)) {
+                    subject.not_saved("the store didn't answer in time; the next call runs the function again");
+                }
+                return ControlFlow::Break(());
+            }
+        };
+        result.is_settled.store(true, Ordering::Release);
+        if !was_held {
+            subject.not_saved(LOCK_WAS_LOST);
+        }
+        let Some((retention, holder)) = leftover.holder.take() else {
+            // A release that is repeated has nothing left to save.
+            leftover.acquisition = acquisition.saving(None);
+            return ControlFlow::Continue(());
+        };
+        drop(retention);
+        // The call may be gone.
+        let _ = holder.send(was_held);
+        self.settle(Ok(Released { held: true, settled: true }));
+        ControlFlow::Break(())
+    }
+
+    async fn release_locks(&mut self) {
+        let Some(leftover) = &self.leftover else { return };
         let (acquisition, is_reported) = (leftover.acquisition.clone(), leftover.is_reported);
         let (store, subject) = (self.shared.store.clone(), acquisition.reporter());
-        if let Some(result) = acquisition.result() {
-            match save(&*store, &acquisition, leftover.is_late()).await {
-                Ok(is_saved) => {
-                    result.is_settled.store(true, Ordering::Release);
-                    if !is_saved {
-                        subject.not_saved(LOCK_WAS_LOST);
-                    }
-                    if let Some(nested) = leftover.nested.take() {
-                        // The nested call may be gone.
-                        let _ = nested.send(is_saved);
-                        self.settle(Ok(Released { held: true, settled: true }));
-                        return;
-                    }
-                }
-                Err(error) => {
-                    subject.saving_failed(&error);
-                    if self.settle(Err(&error)) {
-                        subject.not_saved("the store didn't answer in time; the next call runs the function again");
-                    }
-                    return;
-                }
-            }
-        }
         let timeout = acquisition.request.terms.command_timeout;
-        let released = release(&*store, &acquisition.saving(None), timeout).await;
+        let released = release(&*store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
         let is_given_up = self.settle(answer.as_ref().copied());
         match answer {

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::Retention;
 use super::pending::PendingRelease;
 use crate::clock::Time;
 use crate::request::Acquisition;
@@ -16,8 +17,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// Locks that a call has left in the store, or may have. If the call has a result, that is saved first.
 pub(super) struct Leftover {
     pub(super) acquisition: Acquisition,
-    /// Of a nested call, whom to tell whether the result is saved. The outer call keeps its locks.
-    pub(super) nested: Option<oneshot::Sender<bool>>,
+    /// Set if only the result is left, and a call still holds the locks. It learns whether they were held when the result was saved.
+    pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
+    /// When the store first refused the result.
+    refused_at: Option<Time>,
     /// Set if a call is releasing the locks in the background. It's dropped when they are free.
     pending: Option<PendingRelease>,
     /// Whether the release has been reported, so that repeating it says nothing new.
@@ -53,7 +56,16 @@ impl Leftover {
         let lasts = acquisition.result().map_or(ttl, |result| result.keep.max(ttl));
         let expires = Time::now().saturating_add(lasts);
         let streak = Streak::Unanswered(0);
-        Leftover { acquisition, nested: None, pending: None, is_reported: false, expires, until: expires, streak }
+        Leftover {
+            acquisition,
+            holder: None,
+            refused_at: None,
+            pending: None,
+            is_reported: false,
+            expires,
+            until: expires,
+            streak,
+        }
     }
 
     /// Locks that a call is releasing in the background.
@@ -61,14 +73,23 @@ impl Leftover {
         Leftover { pending: Some(release), ..Leftover::new(acquisition) }
     }
 
-    /// The result of a nested call.
-    pub(super) fn nested(acquisition: Acquisition, saved: oneshot::Sender<bool>) -> Leftover {
-        Leftover { nested: Some(saved), ..Leftover::new(acquisition) }
+    /// The result of a call whose locks stay held.
+    pub(super) fn while_held(
+        acquisition: Acquisition,
+        retention: Option<Retention>,
+        saved: oneshot::Sender<bool>,
+    ) -> Leftover {
+        Leftover { holder: Some((retention, saved)), ..Leftover::new(acquisition) }
     }
 
     /// Whether the result may be saved also if the lock has ended since the function did.
     pub(super) fn is_late(&self) -> bool {
-        self.nested.is_none() || self.streak != Streak::Unanswered(0)
+        self.holder.is_none() || self.streak != Streak::Unanswered(0)
+    }
+
+    /// Notes a refusal of the result. Other callers are kept out for one ttl from the first refusal, as after a crash.
+    pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
+        now.saturating_since(*self.refused_at.get_or_insert(now)) >= self.acquisition.request.terms.ttl
     }
 
     /// Locks that were released, while a request for them may still be on its way.

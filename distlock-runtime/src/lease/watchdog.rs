@@ -175,13 +175,13 @@ impl Watchdog {
         self.shared.release(Leftover::unsettled(acquisition), at);
     }
 
-    /// Saves the result of a nested call under the lock of the outer one. Returns once it's saved, or the lock is lost. If the future is
+    /// Saves the result of a call whose lock stays held. Returns once it's saved, or the lock is lost. If the future is
     /// dropped, this goes on.
-    pub(crate) async fn save_nested(&self, lease: &Lease, result: Arc<CallResult>) {
+    pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
         let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
         let acquisition = root.acquisition().saving(Some(result));
         self.keep_result(&acquisition);
-        self.shared.release(Leftover::nested(acquisition, saved), Time::now());
+        self.shared.release(Leftover::while_held(acquisition, root.retain(), saved), Time::now());
         if let Either::Left((Ok(false), _)) = select(answer, pin!(lease.lost())).await {
             root.lose(LostReason::Gone, 0);
         }

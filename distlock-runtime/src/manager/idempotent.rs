@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::LockRequest;
 use crate::LockError;
-use crate::call::{Returned, by_outcome, fingerprint, run};
+use crate::call::{Returned, by_outcome, run};
 use crate::request::Identity;
 
 /// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set the other options before that.
@@ -13,7 +13,7 @@ use crate::request::Identity;
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
     request: LockRequest,
-    fingerprint: Result<Option<String>, LockError>,
+    identity: Result<Identity, LockError>,
 }
 
 impl LockRequest {
@@ -38,7 +38,7 @@ impl LockRequest {
     /// ```
     pub fn idempotent(self, keep: Duration) -> IdempotentRequest {
         let request = self.with(|options| options.idempotent(keep));
-        IdempotentRequest { request, fingerprint: Ok(None) }
+        IdempotentRequest { request, identity: Ok(Identity::default()) }
     }
 }
 
@@ -46,9 +46,15 @@ impl IdempotentRequest {
     /// Sets what makes two calls with the same key the same request: the amount of a payment, for example. If the saved result has another
     /// fingerprint, the call fails with [`LockError::DifferentRequest`].
     ///
-    /// The fingerprint is compared as JSON text. So don't use a `HashMap`, which has no fixed order.
+    /// The order of fields, map entries and set elements doesn't count, and a null member equals an absent one. Only a hash is stored.
     pub fn fingerprint<T: Serialize + ?Sized>(self, of: &T) -> IdempotentRequest {
-        IdempotentRequest { fingerprint: fingerprint(of).map(Some), ..self }
+        IdempotentRequest { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
+    }
+
+    /// Names the work, in 1 to 1,024 bytes. Requests and annotated functions with the same name share their results. If the saved result
+    /// has another name, the call fails with [`LockError::DifferentRequest`].
+    pub fn name(self, name: impl Into<String>) -> IdempotentRequest {
+        IdempotentRequest { identity: self.identity.and_then(|identity| identity.named(name.into().into())), ..self }
     }
 
     /// Returns the saved result of the key. If there is none, this runs `future` while the lock is held, and saves what it returns in an `Ok`.
@@ -62,14 +68,17 @@ impl IdempotentRequest {
     /// # Cancel safety
     ///
     /// If the returned future is dropped, `future` is dropped, too, and the lock is freed. If `future` has ended by then, its result is saved.
+    /// Otherwise the next call repeats the work: [`on_drop`](Self::on_drop) prevents that.
     pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
     where
         F: Future<Output = Result<T, E>>,
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
-        let IdempotentRequest { request, fingerprint } = self;
-        let prepared = fingerprint.and_then(|fingerprint| request.prepare(Identity { function: None, fingerprint }));
-        run(|| prepared, future, by_outcome().saving(Returned::new().saving()))
+        let IdempotentRequest { request, identity } = self;
+        let settling = by_outcome().saving(Returned::new().saving());
+        let result_type = settling.result_type();
+        let prepared = identity.and_then(|identity| request.prepare(Identity { result_type, ..identity }));
+        run(|| prepared, future, settling)
     }
 }

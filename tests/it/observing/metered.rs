@@ -150,3 +150,21 @@ async fn every_search_has_one_end() {
     let said = Said::about("observing::metered::metered_ends");
     assert_eq!(said.searches(), [("cancelled", 1), ("shutting_down", 1)]);
 }
+
+#[tokio::test]
+async fn dropped_calls_and_unsaved_results_are_counted() {
+    #[distributed_lock(key = "gauged:nan", global, wait = "1m", idempotent = "1h")]
+    async fn unsavable() -> Result<f64, LockError> {
+        tokio::task::yield_now().await;
+        Ok(f64::NAN)
+    }
+    Said::begin();
+    let locks = LockManager::in_memory();
+    assert!(futures_util::FutureExt::now_or_never(locks.scope(unsavable())).is_none());
+    locks.scope(unsavable()).await.unwrap();
+    let said = Said::about("unsavable");
+    assert_eq!(
+        (said.value("distlock_calls_dropped_total", ""), said.value("distlock_results_unsaved_total", "")),
+        (1.0, 1.0)
+    );
+}

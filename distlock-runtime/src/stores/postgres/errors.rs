@@ -56,8 +56,11 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         )),
         // The server ends our connection. It may have done so after the request.
         &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
-        // Our own mistakes, wrong passwords and missing databases.
-        _ if ["0A", "22", "23", "28", "3D", "42", "DL"].iter().any(|class| code.code().starts_with(class)) => {
+        // Our own mistakes, wrong passwords, missing databases, exceeded limits and exceptions of triggers.
+        _ if ["0A", "22", "23", "28", "3D", "42", "54", "DL", "P0"]
+            .iter()
+            .any(|class| code.code().starts_with(class)) =>
+        {
             StoreError::permanent(text)
         }
         _ => StoreError::transient(text),

@@ -1,0 +1,62 @@
+//! `on_drop = finish`: the function may outlive its caller, so it can't borrow.
+
+use proc_macro2::{Group, Ident, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::FnArg;
+
+use crate::check::Spec;
+use crate::function::Function;
+use crate::mistakes::Mistakes;
+use crate::returning::Shape;
+use crate::types;
+
+const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
+
+/// The first `on_drop = finish` among the attributes of a function. It applies to all of them.
+pub(crate) fn requested<'a>(spec: &'a Spec, lower: &'a [Spec]) -> Option<&'a Ident> {
+    [spec].into_iter().chain(lower).find_map(|spec| spec.finish_on_drop.as_ref())
+}
+
+/// Reports each parameter that visibly borrows. The compiler finds the others.
+pub(crate) fn check(function: &Function, mistakes: &mut Mistakes) {
+    // A function that returns a `'static` future may borrow while it makes that.
+    let output = function.sig.output.to_token_stream().to_string();
+    if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
+        return;
+    }
+    for input in &function.sig.inputs {
+        match input {
+            FnArg::Receiver(receiver) => {
+                let text = receiver.to_token_stream().to_string();
+                if text.contains('&') && !text.contains("'static") {
+                    mistakes.under(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
+                }
+            }
+            FnArg::Typed(typed) if types::borrows(&typed.ty) => {
+                let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
+                mistakes.under(&typed.ty, format!("{WHY} this argument; {fix}"));
+            }
+            FnArg::Typed(_) => {}
+        }
+    }
+}
+
+// Input:
+//     -> Pin<Box<dyn Future<Output = T> + Send + 'async_trait>>
+//
+// Output:
+//     -> Pin<Box<dyn Future<Output = T> + Send + 'static>>
+//
+/// `#[async_trait]` gives its future a lifetime even if nothing is borrowed.
+pub(crate) fn with_static_lifetimes(tokens: TokenStream) -> TokenStream {
+    let mut after_quote = false;
+    let replace = |token| {
+        let is_quote = matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '\'');
+        match (std::mem::replace(&mut after_quote, is_quote), token) {
+            (true, TokenTree::Ident(name)) => Ident::new("static", name.span()).into(),
+            (_, TokenTree::Group(group)) => Group::new(group.delimiter(), with_static_lifetimes(group.stream())).into(),
+            (_, token) => token,
+        }
+    };
+    tokens.into_iter().map::<TokenTree, _>(replace).collect()
+}

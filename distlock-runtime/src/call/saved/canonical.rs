@@ -1,0 +1,178 @@
+//! Encodes a value so that equal values give equal bytes.
+//!
+//! `serde_json::Value` can't serve: its order depends on a Cargo feature, it has one `null` for NaN, infinity, `None` and `Some(())`,
+//! and it can't tell a set from a list.
+
+mod serializer;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io::Write;
+use std::ops::Range;
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{Error, Result};
+
+/// Raw JSON that is nested deeper is taken as it is, so that it can't overflow the stack.
+const DEEPEST: usize = 128;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// JSON with sorted members and sets, and without null members. Records depend on it, so it must never change.
+    Fingerprint,
+    /// Also has nulls, each `Some`, and the names of types. All sequences are sorted, since any of them may come from a hash table.
+    Exact,
+}
+
+pub(super) fn encode<T: Serialize + ?Sized>(value: &T, form: Form) -> Result<Vec<u8>> {
+    let mut encoder = Encoder { out: Vec::with_capacity(256), form };
+    value.serialize(&mut encoder)?;
+    Ok(encoder.out)
+}
+
+struct Encoder {
+    out: Vec<u8>,
+    form: Form,
+}
+
+impl Encoder {
+    fn push(&mut self, text: &str) -> &mut Encoder {
+        self.out.extend_from_slice(text.as_bytes());
+        self
+    }
+
+    /// Adds what JSON doesn't show.
+    fn tag(&mut self, name: &str) -> &mut Encoder {
+        if self.form == Form::Exact { self.push(name).push(" ") } else { self }
+    }
+
+    fn scalar(&mut self, value: impl Serialize) -> Result<()> {
+        serde_json::to_writer(&mut self.out, &value)
+    }
+
+    /// `Display` writes 1.0 as 1 and uses no exponent, whose notation differs between versions of `serde_json`.
+    fn float<F: Display + Default + PartialEq>(&mut self, value: F) -> Result<()> {
+        let without_negative_zero = if value == F::default() { F::default() } else { value };
+        write!(self.out, "{without_negative_zero}").map_err(Error::io)
+    }
+
+    fn begin(&mut self, open: &str, close: &'static str, is_sorted: bool) -> Entries<'_> {
+        let start = self.push(open).out.len();
+        Entries { encoder: self, close, start, entry: start, to_sort: is_sorted.then(Vec::new) }
+    }
+
+    /// Encodes JSON text like the value that it stands for.
+    fn raw(&mut self, json: &str, depth: usize) -> Result<()> {
+        if depth < DEEPEST && json.starts_with('{') {
+            let mut entries = self.begin("{", "}", true);
+            for (key, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(json)? {
+                entries.key(&key)?;
+                entries.member(|encoder| encoder.raw(value.get(), depth + 1))?;
+            }
+            entries.finish();
+        } else if depth < DEEPEST && json.starts_with('[') {
+            let mut entries = self.begin("[", "]", false);
+            for value in serde_json::from_str::<Vec<&RawValue>>(json)? {
+                entries.encoder.raw(value.get(), depth + 1)?;
+                entries.end_entry();
+            }
+            entries.finish();
+        } else if let Some(float) = lossless_float(json) {
+            self.float(float)?;
+        } else if let Ok(text) = serde_json::from_str::<String>(json) {
+            self.scalar(text)?;
+        } else {
+            self.push(json);
+        }
+        Ok(())
+    }
+}
+
+fn lossless_float(json: &str) -> Option<f64> {
+    let float = json.parse().ok().filter(|float: &f64| float.is_finite())?;
+    (json.bytes().filter(u8::is_ascii_digit).count() <= f64::DIGITS as usize).then_some(float)
+}
+
+/// An array or object that is being written.
+struct Entries<'a> {
+    encoder: &'a mut Encoder,
+    close: &'static str,
+    /// Where the first entry and the current one begin.
+    start: usize,
+    entry: usize,
+    /// The entries so far, counted from `start`. `None` if their order counts.
+    to_sort: Option<Vec<Range<usize>>>,
+}
+
+impl Entries<'_> {
+    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        value.serialize(&mut *self.encoder).map(|()| self.end_entry())
+    }
+
+    fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
+        key.serialize(&mut *self.encoder)?;
+        // JSON puts numbers in quotes when they are keys.
+        if self.encoder.out.get(self.entry) != Some(&b'"') {
+            self.encoder.out.insert(self.entry, b'"');
+            self.encoder.push("\"");
+        }
+        self.encoder.push(":");
+        Ok(())
+    }
+
+    fn member(&mut self, write_value: impl FnOnce(&mut Encoder) -> Result<()>) -> Result<()> {
+        let value = self.encoder.out.len();
+        write_value(self.encoder)?;
+        if self.encoder.form == Form::Fingerprint && self.encoder.out.get(value..) == Some(b"null") {
+            self.encoder.out.truncate(self.entry);
+        } else {
+            self.end_entry();
+        }
+        Ok(())
+    }
+
+    fn end_entry(&mut self) {
+        let end = self.encoder.push(",").out.len();
+        if let Some(entries) = &mut self.to_sort {
+            entries.push(self.entry - self.start..end - self.start);
+        }
+        self.entry = end;
+    }
+
+    fn finish(self) {
+        let out = &mut self.encoder.out;
+        if let Some(entries) = self.to_sort.filter(|entries| entries.len() > 1) {
+            let unsorted = out.split_off(self.start);
+            let mut entries: Vec<&[u8]> = entries.into_iter().filter_map(|entry| unsorted.get(entry)).collect();
+            entries.sort_unstable();
+            for entry in entries {
+                out.extend_from_slice(entry);
+            }
+        }
+        out.pop_if(|last| *last == b',');
+        self.encoder.push(self.close);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_raw(json: &str) -> String {
+        let raw: &RawValue = serde_json::from_str(json).unwrap();
+        String::from_utf8(encode(raw, Form::Fingerprint).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn raw_json_is_canonical() {
+        let json = r#"{ "b": [2.0, null, 1e2, "\u0041"], "c": null, "a": 100000000000000000001 }"#;
+        assert_eq!(of_raw(json), r#"{"a":100000000000000000001,"b":[2,null,100,"A"]}"#);
+    }
+
+    #[test]
+    fn deep_raw_json_does_not_overflow_the_stack() {
+        let deep = "[".repeat(20_000) + &"]".repeat(20_000);
+        assert_eq!(of_raw(&deep), deep);
+    }
+}

@@ -1,0 +1,50 @@
+//! Hashes what makes two calls with the same key the same request.
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use super::canonical::{Form, encode};
+use crate::LockError;
+use crate::error::invalid;
+use crate::request::{Fingerprint, Identity};
+
+/// The longest fingerprint that format 1 has in clear.
+const LONGEST_IN_CLEAR: usize = 100;
+
+impl Identity {
+    pub(crate) fn with_fingerprint<T: Serialize + ?Sized>(self, of: &T) -> Result<Identity, LockError> {
+        let fingerprint =
+            Fingerprint::of(of).map_err(|error| invalid("fingerprint", format!("{error}; it must become JSON")))?;
+        Ok(Identity { fingerprint: Some(Box::new(fingerprint)), ..self })
+    }
+}
+
+impl Fingerprint {
+    fn of<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Fingerprint> {
+        let mut in_format_1 = serde_json::to_string(value)?;
+        if in_format_1.len() > LONGEST_IN_CLEAR {
+            in_format_1 = format!("\"{}\"", Uuid::new_v5(&Uuid::NAMESPACE_OID, in_format_1.as_bytes()));
+        }
+        Ok(Fingerprint { digest: digest(value)?, in_format_1 })
+    }
+
+    /// What the record with this token stores. With the salt, nobody sees that two records have the same card.
+    pub(super) fn salted(&self, token: &str) -> String {
+        let hash = Sha256::new().chain_update(token).chain_update(self.digest).finalize();
+        hash.iter()
+            .flat_map(|byte| [byte >> 4, byte & 15])
+            .filter_map(|digit| char::from_digit(digit.into(), 16))
+            .collect()
+    }
+
+    /// A fingerprint in clear also matches in another order. A hashed one can't.
+    pub(super) fn matches_format_1(&self, stored: &RawValue) -> bool {
+        stored.get() == self.in_format_1 || digest(stored).is_ok_and(|digest| digest == self.digest)
+    }
+}
+
+fn digest<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<[u8; 32]> {
+    Ok(Sha256::digest(encode(value, Form::Fingerprint)?).into())
+}

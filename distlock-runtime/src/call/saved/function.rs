@@ -1,0 +1,69 @@
+//! Whether a record belongs to the function that is called.
+
+use crate::request::Identity;
+
+/// Compares a call with the `name` and the `function` of a record.
+///
+/// Two names decide by themselves. Otherwise the paths do, so that a name can be added in a rolling deployment. A name may also be the path
+/// that the function had before it moved.
+pub(super) fn is_same_function(call: &Identity, name: Option<&str>, function: Option<&str>) -> bool {
+    let is_same = |one: Option<&str>, other: Option<&str>| one == other || one.map(normalize) == other.map(normalize);
+    match (call.name.as_deref(), name) {
+        (Some(ours), Some(theirs)) => ours == theirs,
+        _ if is_same(call.function, function) => true,
+        (Some(ours), None) => is_same(Some(ours), function),
+        (None, Some(theirs)) => is_same(call.function, Some(theirs)),
+        (None, None) => false,
+    }
+}
+
+/// Removes from a `type_name` what depends on the compiler's version: lifetimes, and the private modules of the standard library.
+fn normalize(path: &str) -> String {
+    let path = path.replace("'_, ", "").replace("&'_ ", "&").replace(" + '_", "").replace("<'_>", "").replace("<>", "");
+    let ends_path = |character: char| !character.is_alphanumeric() && !matches!(character, '_' | ':');
+    let public = |part: &str| match part.split("::").collect::<Vec<_>>().as_slice() {
+        ["std" | "core" | "alloc", module, .., item] => format!("std::{module}::{item}"),
+        _ => part.to_owned(),
+    };
+    path.split_inclusive(ends_path).map(public).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::normalize;
+
+    /// What Rust 1.88 and 1.95 print for the same source.
+    #[test]
+    fn lifetimes_do_not_count() {
+        let table = [
+            ("n::S::p", "n::S<'_>::p"),
+            ("n::W<&str, 3>::p", "n::W<'_, &str, 3>::p"),
+            ("<n::S as n::Tr>::f", "<n::S<'_> as n::Tr<'_>>::f"),
+            ("n::m::<impl n::Tr for n::S>::g", "n::m::<impl n::Tr<'_> for n::S<'_>>::g"),
+            ("n::g<fn(&u8, n::S)>", "n::g<fn(&'_ u8, n::S<'_>)>"),
+            ("n::g<dyn n::Tr<>>", "n::g<dyn n::Tr<'_>>"),
+        ];
+        for (old, new) in table {
+            assert_eq!(normalize(old), normalize(new));
+        }
+    }
+
+    #[test]
+    fn moves_within_the_standard_library_do_not_count() {
+        assert_eq!(normalize("f<std::sync::mutex::Mutex<u8>>"), normalize("f<std::sync::poison::mutex::Mutex<u8>>"));
+        assert_eq!(normalize("f<std::net::ip::IpAddr>"), normalize("f<core::net::ip_addr::IpAddr>"));
+    }
+
+    #[test]
+    fn other_modules_and_types_count() {
+        let table = [
+            ("shop::core::a::b::pay", "shop::core::a::c::pay"),
+            ("f<std::io::error::Error>", "f<core::fmt::Error>"),
+            ("W<'_, Charge>::f", "W<'_, Refund>::f"),
+            ("f<'_'>", "f<'a'>"),
+        ];
+        for (one, other) in table {
+            assert_ne!(normalize(one), normalize(other));
+        }
+    }
+}

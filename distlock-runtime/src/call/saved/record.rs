@@ -1,0 +1,132 @@
+//! The record of a result, as a store keeps it. `docs/reference/records.md` describes both formats.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::function::is_same_function;
+use super::round_trip::parse;
+use crate::LockError;
+use crate::key::Key;
+use crate::lease::{Lease, TOMBSTONE};
+use crate::request::Request;
+use crate::text::OneLine;
+
+const FORMAT: u32 = 2;
+
+/// The longest result, in bytes of JSON.
+const LONGEST: usize = 1 << 20;
+
+/// Returns the record to save. If the value can't be replayed, the record says why: the work is done all the same.
+pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
+    let (request, token) = (lease.request(), lease.token());
+    let identity = &request.identity;
+    let (error, result) = match to_json(value) {
+        // A result that fails the check stays in the record, for the operator.
+        Ok(json) => (identity.result_type.and_then(|known| known.check(value, json.get()).err()), Some(json)),
+        Err(why) => (Some(why), None),
+    };
+    let error = error.map(|why| OneLine(&why).to_string());
+    if let Some(why) = &error {
+        lease.acquisition().reporter().not_saved(&format!("{why}; further calls get an error"));
+    }
+    let record = [
+        ("format", member(Some(FORMAT))),
+        ("name", member(identity.name.as_deref())),
+        ("function", member(identity.function)),
+        ("keys", member(Some(keys(request)).filter(|keys| !keys.is_empty()))),
+        ("fingerprint", member(identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)))),
+        // No two calls save the same text, so a release that is repeated knows its own.
+        ("token", member(Some(token))),
+        ("error", member(error)),
+        ("result", result),
+    ];
+    let record: BTreeMap<_, _> = record.into_iter().filter(|(_, value)| value.is_some()).collect();
+    serde_json::to_string(&record).unwrap_or_default()
+}
+
+fn to_json<T: Serialize>(value: &T) -> Result<Box<RawValue>, String> {
+    match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
+        Ok(Ok(json)) if json.get().len() > LONGEST => {
+            Err(format!("it has {} bytes as JSON, and at most {LONGEST} can be saved", json.get().len()))
+        }
+        Ok(Ok(json)) => Ok(json),
+        Ok(Err(error)) => Err(format!("it can't be written as JSON: {error}")),
+        Err(_) => Err("it can't be written as JSON: its `Serialize` panicked".to_owned()),
+    }
+}
+
+fn member(value: Option<impl Serialize>) -> Option<Box<RawValue>> {
+    to_raw_value(&value?).ok()
+}
+
+/// In the given order: a transfer from one account to another isn't the one back.
+fn keys(request: &Request) -> Vec<&str> {
+    request.keys.given().iter().map(Key::as_str).collect()
+}
+
+/// Returns what an earlier call has returned.
+pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Result<T, LockError> {
+    let key = || request.keys.given_first().to_string();
+    let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
+    let record = Record(serde_json::from_str(saved).map_err(|error| unreadable(error.to_string()))?);
+    if saved != TOMBSTONE
+        && let Some(reason) = record.difference(request).map_err(unreadable)?
+    {
+        return Err(LockError::DifferentRequest { key: key(), reason: reason.into_owned() });
+    }
+    record.result().map_err(unreadable)
+}
+
+struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
+
+impl Record<'_> {
+    /// How `request` differs from the one that has saved this record, if it does.
+    fn difference(&self, request: &Request) -> Result<Option<Cow<'static, str>>, String> {
+        let format = self.get("format")?.unwrap_or(1);
+        if format > FORMAT {
+            return Err(format!("it has format {format}, which needs a newer version of distlock"));
+        }
+        let (name, function) = (self.get::<String>("name")?, self.get::<String>("function")?);
+        Ok(if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
+            Some(match (name, function) {
+                (Some(name), _) => format!("its name is {name:?}").into(),
+                (_, Some(path)) => {
+                    format!("its function is {path:?}; if that was renamed, give this path as `name`").into()
+                }
+                _ => "its function is unknown".into(),
+            })
+        } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
+            Some("it has other further keys".into())
+        } else if !self.has_fingerprint_of(request, format)? {
+            Some("it has another fingerprint".into())
+        } else {
+            None
+        })
+    }
+
+    fn has_fingerprint_of(&self, request: &Request, format: u32) -> Result<bool, String> {
+        Ok(match (self.0.get("fingerprint"), &request.identity.fingerprint) {
+            (Some(theirs), Some(ours)) if format == 1 => ours.matches_format_1(theirs),
+            (Some(_), Some(ours)) => {
+                self.get::<String>("fingerprint")? == self.get::<String>("token")?.map(|token| ours.salted(&token))
+            }
+            (theirs, ours) => theirs.is_none() && ours.is_none(),
+        })
+    }
+
+    fn result<T: DeserializeOwned>(&self) -> Result<T, String> {
+        match self.get("error")? {
+            Some(why) => Err(why),
+            None => self.get("result")?.ok_or_else(|| "it is missing".to_owned()),
+        }
+    }
+
+    fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
+        self.0.get(member).map(|json| parse(json.get())).transpose()
+    }
+}

@@ -1,0 +1,47 @@
+//! Checks at the first call that a replay would return the same value.
+
+use std::any::type_name;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::mem::discriminant;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::canonical::{Form, encode};
+use crate::request::ResultType;
+
+const CHANGES: &str = "it changes when it is read back from JSON; look for an untagged enum, \
+                       a float that isn't finite, or a `Some` whose content is null";
+
+impl ResultType {
+    pub(super) fn of<T: Serialize + DeserializeOwned>() -> ResultType {
+        ResultType { name: type_name::<T>, read_back: |json| exact_form(&parse::<T>(json)?) }
+    }
+
+    /// Fails if `json` wouldn't replay as `value`.
+    pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
+        let replayed = (self.read_back)(json).map_err(|why| format!("it can't be read back from JSON: {why}"))?;
+        // A transaction may save another type than the function returns, such as a `&str` for a `String`.
+        if (self.name)() == type_name::<T>() && replayed != exact_form(value)? {
+            return Err(CHANGES.to_owned());
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, String> {
+    let parsed = catch_unwind(|| serde_json::from_str(json)).map_err(|_| "its `Deserialize` panicked")?;
+    parsed.map_err(|error| error.to_string())
+}
+
+/// Results need no `PartialEq`, so they are compared by all that `Serialize` shows of them.
+fn exact_form<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
+    let form = catch_unwind(AssertUnwindSafe(|| encode(value, Form::Exact))).map_err(|_| "its `Serialize` panicked")?;
+    let mut form = form.map_err(|error| error.to_string())?;
+    // `Serialize` doesn't show the variant of an untagged enum. The variant of a `Cow` isn't part of its value.
+    if !type_name::<T>().split('<').next().is_some_and(|path| path.ends_with("::Cow")) {
+        form.extend(BuildHasherDefault::<DefaultHasher>::new().hash_one(discriminant(value)).to_ne_bytes());
+    }
+    Ok(form)
+}

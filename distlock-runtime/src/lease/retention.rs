@@ -1,0 +1,58 @@
+//! Work that outlives its call keeps the locks: a blocking closure, a nested call that finishes, a result that is being saved.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::Lease;
+
+/// Keeps a lease from being released. It can still be lost.
+pub(crate) struct Retention {
+    // Fields drop in this order, so a nested call ends before its outer calls do.
+    _own: Arc<Retained>,
+    _outer: Vec<Retention>,
+}
+
+/// Has the guard of a call that has ended. The last retention drops it, which releases the locks.
+#[derive(Default)]
+pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
+
+pub(super) enum State {
+    Open(Weak<Retained>),
+    /// The release has begun.
+    Sealed,
+}
+
+impl Lease {
+    /// Returns `None` if the release has already begun.
+    pub(crate) fn retain(&self) -> Option<Retention> {
+        let outer = self.0.outer.iter().map(Lease::retain).collect::<Option<_>>()?;
+        let State::Open(retained) = &mut *self.retention() else { return None };
+        let own = retained.upgrade().unwrap_or_default();
+        *retained = Arc::downgrade(&own);
+        Some(Retention { _own: own, _outer: outer })
+    }
+
+    /// Returns whether the locks may be released now. If so, nothing can retain them any more.
+    pub(crate) fn seal(&self) -> bool {
+        self.seal_unless_retained().is_none()
+    }
+
+    /// Does the same. If the lease is retained, the last retention drops what `guard` returns.
+    pub(crate) fn seal_or_defer(&self, guard: impl FnOnce() -> Box<dyn Send>) -> bool {
+        let Some(retained) = self.seal_unless_retained() else { return true };
+        *retained.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(guard());
+        false
+    }
+
+    fn seal_unless_retained(&self) -> Option<Arc<Retained>> {
+        let mut state = self.retention();
+        let retained = if let State::Open(retained) = &*state { retained.upgrade() } else { None };
+        if retained.is_none() {
+            *state = State::Sealed;
+        }
+        retained
+    }
+
+    fn retention(&self) -> MutexGuard<'_, State> {
+        self.0.retention.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,132 @@
+//! `on_drop = finish`: a call runs in its caller's task, and moves to a task of its own only if it is dropped.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use pin_project_lite::pin_project;
+use tokio::runtime::Handle;
+use tracing::instrument::WithSubscriber;
+use tracing::{Dispatch, Instrument, Span};
+
+use super::{LockManager, scope};
+use crate::call::HeldLocks;
+use crate::{events, task};
+
+/// Lets `call` run to its end if it is dropped after its function has `started`.
+pub fn finish_on_drop<F: Future + Send + 'static>(started: Started, call: F) -> Finishing<F> {
+    Finishing { call: Some(Box::pin(call)), started, caller: None, detach: Caller::detach }
+}
+
+/// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one once.
+#[allow(missing_debug_implementations)]
+pub struct Finishing<F> {
+    call: Option<Pin<Box<F>>>,
+    started: Started,
+    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is captured in a poll.
+    caller: Option<AssertUnwindSafe<Caller>>,
+    detach: fn(Caller, Pin<Box<F>>),
+}
+
+impl<F: Future> Future for Finishing<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        // Taken out for the poll, so that a call that panics is dropped and not detached.
+        let Some(mut call) = self.call.take() else {
+            events::polled_after_its_end();
+            return Poll::Pending;
+        };
+        let polled = call.as_mut().poll(cx);
+        if polled.is_pending() {
+            self.call = Some(call);
+            if self.started.0.load(Ordering::Relaxed) {
+                self.caller.get_or_insert_with(|| AssertUnwindSafe(Caller::current()));
+            }
+        }
+        polled
+    }
+}
+
+impl<F> Drop for Finishing<F> {
+    fn drop(&mut self) {
+        if let (Some(call), Some(caller)) = (self.call.take(), self.caller.take()) {
+            (self.detach)(caller.0, call);
+        }
+    }
+}
+
+/// What a detached call keeps of its caller.
+struct Caller {
+    runtime: Option<Handle>,
+    span: Span,
+    subscriber: Dispatch,
+    manager: Option<LockManager>,
+    locks: HeldLocks,
+}
+
+impl Caller {
+    fn current() -> Caller {
+        Caller {
+            runtime: Handle::try_current().ok(),
+            span: Span::current(),
+            subscriber: Dispatch::default(),
+            manager: scope::manager().ok(),
+            locks: HeldLocks::of_this_task(),
+        }
+    }
+
+    fn detach<F: Future + Send + 'static>(self, call: Pin<Box<F>>) {
+        let Caller { runtime, span, subscriber, manager, locks } = self;
+        let call = locks.lend_to(call);
+        let call = async move {
+            match manager {
+                Some(manager) => drop(manager.scope(call).await),
+                None => drop(call.await),
+            }
+        };
+        let call = call.instrument(span).with_subscriber(subscriber);
+        match runtime {
+            Some(runtime) => task::spawn_on(&runtime, call),
+            // If no thread can be started, the call is dropped as with `on_drop = cancel`.
+            None => drop(task::start("distlock-finish", call)),
+        }
+    }
+}
+
+/// Whether the function of a call has started.
+#[derive(Debug)]
+pub struct Started(Arc<AtomicBool>);
+
+impl Started {
+    /// Returns two handles: one for [`finish_on_drop`], and one to [`mark`](Self::mark) the function.
+    pub fn pair() -> (Started, Started) {
+        let started = Started(Arc::default());
+        (Started(started.0.clone()), started)
+    }
+
+    /// Marks the future whose first poll is the start.
+    pub fn mark<F>(self, body: F) -> Marked<F> {
+        Marked { body, started: self }
+    }
+}
+
+pin_project! {
+    /// The future of [`Started::mark`].
+    pub struct Marked<F> {
+        #[pin]
+        body: F,
+        started: Started,
+    }
+}
+
+impl<F: Future> Future for Marked<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        self.started.0.store(true, Ordering::Relaxed);
+        self.project().body.poll(cx)
+    }
+}

@@ -1,0 +1,113 @@
+//! The option `on_drop`, without the attribute.
+
+use futures_util::future::Either;
+#[cfg(feature = "idempotent")]
+use serde::{Serialize, de::DeserializeOwned};
+
+#[cfg(feature = "idempotent")]
+use super::IdempotentRequest;
+use super::LockRequest;
+use super::finish::{Marked, Started, finish_on_drop};
+use crate::LockError;
+
+/// Tells what happens to a running function when its call is dropped, as after a timeout or when an HTTP client disconnects. In the
+/// attribute, write `on_drop = finish`.
+///
+/// # Examples
+///
+/// ```
+/// use distlock::{LockError, LockManager, OnDrop};
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+/// let locks = LockManager::in_memory();
+/// locks.lock("order:42").on_drop(OnDrop::Finish).run(async { Ok(()) }).await
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnDrop {
+    /// Drops the function at its current `.await`, and releases the lock. An idempotent call saves nothing.
+    #[default]
+    Cancel,
+    /// Moves the function to a new task, where it runs to its end under the lock. An idempotent call saves its result.
+    /// A call that still waits for its lock is cancelled.
+    Finish,
+}
+
+/// A request whose work may outlive its caller, and so must be `Send` and `'static`. [`LockRequest::on_drop`] makes it.
+#[derive(Debug)]
+#[must_use = "nothing runs until `run` is awaited"]
+pub struct DetachableRequest<R> {
+    request: R,
+    on_drop: OnDrop,
+}
+
+impl LockRequest {
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<LockRequest> {
+        DetachableRequest { request: self, on_drop }
+    }
+}
+
+#[cfg(feature = "idempotent")]
+impl IdempotentRequest {
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
+        DetachableRequest { request: self, on_drop }
+    }
+}
+
+impl DetachableRequest<LockRequest> {
+    /// Runs `future` while the lock is held.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`LockRequest::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`OnDrop`].
+    pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Send + 'static,
+        E: From<LockError> + Send + 'static,
+    {
+        self.run_by(future, LockRequest::run)
+    }
+}
+
+#[cfg(feature = "idempotent")]
+impl DetachableRequest<IdempotentRequest> {
+    /// Returns the saved result, or runs `future` while the lock is held.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`IdempotentRequest::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`OnDrop`].
+    pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: From<LockError> + Send + 'static,
+    {
+        self.run_by(future, IdempotentRequest::run)
+    }
+}
+
+impl<R> DetachableRequest<R> {
+    fn run_by<F, C>(self, future: F, run: fn(R, Marked<F>) -> C) -> impl Future<Output = C::Output>
+    where
+        C: Future + Send + 'static,
+    {
+        let (started, start) = Started::pair();
+        let call = run(self.request, start.mark(future));
+        match self.on_drop {
+            OnDrop::Cancel => Either::Left(call),
+            OnDrop::Finish => Either::Right(finish_on_drop(started, call)),
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! What happens to a function whose call is dropped.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use distlock::test_util::TestStore;
+use distlock::{LockError, LockManager, OnDrop, distributed_lock};
+use futures_util::FutureExt;
+use harness::eventually::{eventually, soon};
+use tokio::sync::oneshot;
+use tracing::{Instrument, Level, Span, error_span};
+
+use crate::calls::Body;
+use crate::events::{listen, tells, told};
+use crate::fixture::{Fixture, LONG, on_stores};
+
+on_stores!(
+    [memory, redis, postgres],
+    [
+        finish_keeps_the_lock_and_saves_the_result,
+        a_waiting_call_is_cancelled,
+        a_nested_call_keeps_the_outer_locks,
+        an_outer_call_returns_without_waiting,
+        shutdown_waits_for_a_dropped_call,
+    ]
+);
+
+#[distributed_lock(key = key, wait = LONG, idempotent = "1h", on_drop = finish)]
+async fn pay(key: &'static str, body: Body, receipt: u32) -> Result<u32, LockError> {
+    body.future(Ok(receipt)).await
+}
+
+#[distributed_lock(key = key)]
+async fn under<T>(key: &str, work: impl Future<Output = T>) -> Result<T, LockError> {
+    Ok(work.await)
+}
+
+async fn finish_keeps_the_lock_and_saves_the_result(store: &Fixture) {
+    let body = Body::default();
+    body.drop_midway(pay("k", body.clone(), 1)).await;
+    assert!(store.is_locked("k").await && body.is_running());
+    body.finish();
+    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
+    store.is_freed("k").await;
+}
+
+async fn a_waiting_call_is_cancelled(store: &Fixture) {
+    let (holder, (sender, mut receiver)) = (store.other.lock("k").acquire().await.unwrap(), oneshot::channel());
+    let work = async move { Ok::<_, LockError>(sender.send(())) };
+    assert!(store.locks.lock("k").wait(LONG).on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
+    assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed), "the work is dropped with its call");
+    holder.release().await.unwrap();
+}
+
+async fn a_nested_call_keeps_the_outer_locks(store: &Fixture) {
+    let body = Body::default();
+    body.drop_midway(under("account", under("k", pay("k", body.clone(), 1)))).await;
+    assert!(store.is_locked("account").await && store.is_locked("k").await);
+    body.finish();
+    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
+    store.is_freed("k").await;
+    store.is_freed("account").await;
+}
+
+async fn an_outer_call_returns_without_waiting(store: &Fixture) {
+    let body = Body::default();
+    soon("the outer call", under("k", body.drop_midway(pay("k", body.clone(), 1)))).await.unwrap();
+    assert!(store.is_locked("k").await);
+    body.finish();
+    assert_eq!(pay("k", body.clone(), 2).await.unwrap(), 1);
+    store.is_freed("k").await;
+}
+
+async fn shutdown_waits_for_a_dropped_call(store: &Fixture) {
+    let body = Body::default();
+    body.drop_midway(pay("k", body.clone(), 1)).await;
+    let mut shutdown = pin!(store.locks.shutdown(LONG));
+    assert!(shutdown.as_mut().now_or_never().is_none());
+    body.finish();
+    shutdown.await;
+    assert!(!store.is_locked("k").await);
+    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_dropped_call_keeps_span_manager_and_reentrancy() {
+    use tracing_subscriber::filter::filter_fn;
+    use tracing_subscriber::layer::SubscriberExt;
+    crate::calls::subscribers_are_asked();
+    // Without the spans of distlock, nothing else links the function to its caller's span.
+    let subscriber = tracing_subscriber::registry().with(filter_fn(|metadata| metadata.target() != "distlock"));
+    let logging = tracing::subscriber::set_default(subscriber);
+    let (locks, body, (sender, receiver)) = (LockManager::in_memory(), Body::default(), oneshot::channel());
+    let work = body.clone().future(Ok::<_, LockError>(())).then(async |ended| {
+        let span = under("outer", async { Span::current().metadata().map(tracing::Metadata::name) }).await;
+        sender.send(span).unwrap();
+        ended
+    });
+    let call = under("outer", locks.lock("k").on_drop(OnDrop::Finish).run(work));
+    body.drop_midway(locks.scope(call).instrument(error_span!("request"))).await;
+    drop(logging);
+    body.finish();
+    assert_eq!(soon("the function", receiver).await.unwrap().unwrap(), Some("request"));
+}
+
+#[tokio::test]
+async fn a_lost_lock_stops_a_dropped_call() {
+    #[distributed_lock(key = "upper", global)]
+    #[distributed_lock(key = "lower", global, on_drop = finish)]
+    async fn stacked(body: Body) -> Result<(), LockError> {
+        body.future(Ok(())).await
+    }
+    for lost in ["upper", "lower"] {
+        let (store, body) = (TestStore::new(), Body::default());
+        let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+        body.drop_midway(locks.scope(stacked(body.clone()))).await;
+        assert!(body.is_running());
+        store.lose(lost);
+        eventually("the function to stop", async || !body.is_running()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_panic_reaches_the_caller_and_frees_the_lock() {
+    let store = Fixture::memory().await;
+    let work = tokio::task::yield_now().map(|()| -> Result<(), LockError> { panic!("in the function") });
+    let call = tokio::spawn(store.locks.lock("k").on_drop(OnDrop::Finish).run(work));
+    assert!(call.await.unwrap_err().is_panic());
+    store.is_freed("k").await;
+}
+
+#[test]
+fn a_call_finishes_without_a_runtime() {
+    let ((resume, resumed), (end, ended)) = (oneshot::channel(), oneshot::channel());
+    let work = async move { Ok::<_, LockError>(end.send(resumed.await)) };
+    assert!(LockManager::in_memory().lock("k").on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
+    resume.send(7).unwrap();
+    assert_eq!(ended.blocking_recv(), Ok(Ok(7)));
+}
+
+#[tokio::test]
+async fn only_a_cancelled_idempotent_function_warns() {
+    listen();
+    let locks = LockManager::in_memory();
+    for (key, on_drop, receipt) in [("dropped:cancel", OnDrop::Cancel, 2), ("dropped:finish", OnDrop::Finish, 1)] {
+        let body = Body::default();
+        let pay = |receipt: u32| {
+            locks
+                .lock(key)
+                .wait(LONG)
+                .idempotent(LONG)
+                .on_drop(on_drop)
+                .run(body.clone().future(Ok::<_, LockError>(receipt)))
+        };
+        body.drop_midway(pay(1)).await;
+        body.finish();
+        assert_eq!(pay(2).await.unwrap(), receipt);
+    }
+    let body = Body::default();
+    body.drop_midway(locks.lock("dropped:plain").run(body.clone().future(Ok::<_, LockError>(())))).await;
+    assert!(tells("dropped:cancel", "dropped", Level::WARN).await.fields["message"].contains("`on_drop = finish`"));
+    assert!(told("dropped:finish", "dropped").is_empty() && told("dropped:plain", "dropped").is_empty());
+}
+
+struct Shop(Body);
+
+#[async_trait]
+trait Pay {
+    async fn in_trait(self: Arc<Self>, id: u32) -> Result<u32, LockError>;
+}
+
+#[async_trait]
+impl Pay for Shop {
+    #[distributed_lock(key = "order:<id>", on_drop = finish, lease = lease)]
+    async fn in_trait(self: Arc<Self>, id: u32) -> Result<u32, LockError> {
+        lease.ensure_held()?;
+        self.0.clone().future(Ok(id)).await
+    }
+}
+
+impl Shop {
+    #[distributed_lock(key = "order:<id>", on_drop = finish, or_else = |_| Ok(id))]
+    async fn with_or_else(self: Arc<Self>, id: u32) -> Result<u32, LockError> {
+        self.0.clone().future(Ok(id)).await
+    }
+
+    #[distributed_lock(key = "order:<id>", on_drop = finish)]
+    fn returning(&self, id: u32) -> impl Future<Output = Result<u32, LockError>> + use<> {
+        self.0.clone().future(Ok(id))
+    }
+}
+
+#[tokio::test]
+async fn methods_of_every_shape_finish() {
+    type Call = Pin<Box<dyn Future<Output = Result<u32, LockError>> + Send>>;
+    let shapes: [fn(Arc<Shop>) -> Call; 3] =
+        [|shop| shop.in_trait(1), |shop| shop.with_or_else(1).boxed(), |shop| shop.returning(1).boxed()];
+    for shape in shapes {
+        let (store, body) = (Fixture::memory().await, Body::default());
+        body.drop_midway(store.locks.scope(shape(Arc::new(Shop(body.clone()))))).await;
+        assert!(body.is_running() && store.is_locked("order:1").await);
+        body.finish();
+        store.is_freed("order:1").await;
+    }
+}

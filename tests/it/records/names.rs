@@ -1,0 +1,71 @@
+//! A result with a name outlives refactoring.
+
+use distlock::{LockError, LockManager, distributed_lock};
+
+use super::with_record;
+use crate::fixture::LONG;
+
+#[distributed_lock(key = "k", global, idempotent = "1h", name = name)]
+async fn named(name: &'static str, receipt: impl Into<u32>) -> Result<u32, LockError> {
+    Ok(receipt.into())
+}
+
+#[distributed_lock(key = "k", global, idempotent = "1h", name = "pay")]
+async fn moved() -> Result<u32, LockError> {
+    Ok(0)
+}
+
+struct Shop<'a>(&'a u32);
+
+impl Shop<'_> {
+    #[distributed_lock(key = "k", global, idempotent = "1h")]
+    async fn unnamed(&self) -> Result<u32, LockError> {
+        Ok(*self.0)
+    }
+}
+
+/// Whether `call` replays a record with these members, or is refused.
+async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError>>) -> bool {
+    let record = format!(r#"{{{},"result":7}}"#, members.replace("HERE", module_path!()));
+    match with_record(&record).await.scope(call).await {
+        Ok(7) => true,
+        Err(LockError::DifferentRequest { .. }) => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn only_the_name_counts() {
+    let locks = LockManager::in_memory();
+    let calls = async {
+        assert_eq!(named("pay", 1_u8).await.unwrap(), 1);
+        assert_eq!(named("pay", 2_u16).await.unwrap(), 1);
+        assert_eq!(moved().await.unwrap(), 1);
+        let request = locks.lock("k").idempotent(LONG).name("pay");
+        assert_eq!(request.run(async { Ok::<u32, LockError>(3) }).await.unwrap(), 1);
+        assert!(matches!(named("refund", 4_u8).await, Err(LockError::DifferentRequest { .. })));
+        assert!(matches!(named(" ", 5_u8).await, Err(LockError::InvalidOption { option: "name", .. })));
+    };
+    locks.scope(calls).await;
+}
+
+#[tokio::test]
+async fn a_name_can_be_added_in_a_rolling_deployment() {
+    assert!(replays(r#""function":"HERE::moved""#, moved()).await);
+    assert!(replays(r#""format":2,"name":"pay","function":"HERE::Shop<'_>::unnamed""#, Shop(&0).unnamed()).await);
+    assert!(!replays(r#""function":"HERE::refund""#, moved()).await);
+    assert!(!replays(r#""format":2,"name":"pay","function":"HERE::moved""#, Shop(&0).unnamed()).await);
+}
+
+#[tokio::test]
+async fn the_old_path_serves_as_a_name() {
+    assert!(replays(r#""function":"orders::pay""#, named("orders::pay", 0_u8)).await);
+    assert!(replays(r#""format":2,"name":"HERE::Shop::unnamed","function":"new::pay""#, Shop(&0).unnamed()).await);
+    assert!(!replays(r#""function":"orders::pay""#, named("pay", 0_u8)).await);
+}
+
+#[tokio::test]
+async fn the_compiler_version_does_not_count() {
+    assert!(replays(r#""function":"HERE::Shop::unnamed""#, Shop(&0).unnamed()).await);
+    assert!(replays(r#""function":"HERE::Shop<'_>::unnamed""#, Shop(&0).unnamed()).await);
+}
