@@ -12,7 +12,7 @@ use distlock::{LockError, LockManager, distributed_lock};
 static CHARGES: AtomicU32 = AtomicU32::new(0);
 
 // One lock and one result for each order. Callers wait for it for up to ten seconds.
-#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h")]
+#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish)]
 async fn pay(id: u64, request: u64) -> Result<String, LockError> {
     tokio::time::sleep(Duration::from_millis(60)).await; // stands for the payment provider
     CHARGES.fetch_add(1, Ordering::Relaxed);

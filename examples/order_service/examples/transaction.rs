@@ -17,8 +17,8 @@ pub(crate) enum PayError {
 }
 
 /// Returns the receipt of the order. However often this is called, the order is paid once.
-#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", lease = lease)]
-async fn pay(database: &PgPool, id: i64) -> Result<String, PayError> {
+#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+async fn pay(database: PgPool, id: i64) -> Result<String, PayError> {
     let mut transaction = database.begin().await?;
     // Nobody else gets the lock before this transaction ends, even if this process stands still for a minute.
     let lock = postgres::hold_parameter(&lease);
@@ -38,8 +38,9 @@ pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Box<dyn Er
     sqlx::query("CREATE TABLE IF NOT EXISTS receipts (order_id bigint, receipt text)").execute(&database).await?;
     let locks = LockManager::connect(url).await?;
     locks.migrate().await?;
-    let (one, two, three) =
-        locks.scope(async { tokio::join!(pay(&database, 42), pay(&database, 42), pay(&database, 42)) }).await;
+    let (one, two, three) = locks
+        .scope(async { tokio::join!(pay(database.clone(), 42), pay(database.clone(), 42), pay(database.clone(), 42)) })
+        .await;
     locks.shutdown(Duration::from_secs(5)).await;
     Ok([one?, two?, three?])
 }

@@ -6,6 +6,7 @@
 //! If your provider takes idempotency keys, send it the order's id as the key. Then charging again is safe, and you need none of what
 //! this file does about pending payments.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use distlock::{FencingToken, Lease, distributed_lock};
@@ -34,28 +35,29 @@ pub struct Receipt {
 ///
 /// # Cancel safety
 ///
-/// If the future is dropped, nothing is charged twice. But the next call has to wait until the provider knows what became of the
-/// charge. So the service runs this in a task, which goes on if the customer hangs up.
+/// If the future is dropped, as when the customer hangs up, a payment that has begun goes on and saves its receipt.
 #[distributed_lock(
     key = "order:<order>",
     idempotent = "24h",
+    name = "pay",
     fingerprint = amount,
+    on_drop = finish,
     wait = app.config.wait,
     max_hold = app.max_hold(),
     lease = lease,
     fencing_token = token,
     manager = app.locks
 )]
-pub async fn pay(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
-    let order = app.store.enter_order(order, token).await?;
+pub async fn pay(app: Arc<App>, order: String, amount: i64) -> Result<Receipt, Error> {
+    let order = app.store.enter_order(&order, token).await?;
     if order.amount != amount {
         return Err(Error::Invalid("the amount is not the order's"));
     }
     // An earlier call may have charged, and crashed before distlock could save its receipt.
-    if let Some(charge) = earlier_charge(app, &order, token).await? {
+    if let Some(charge) = earlier_charge(&app, &order, token).await? {
         return Ok(Receipt { order: order.id, charge });
     }
-    charge(app, order, &lease, token).await
+    charge(&app, order, &lease, token).await
 }
 
 /// Returns the charge of an earlier call, or `None` if it is certain that there is none.

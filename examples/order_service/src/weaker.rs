@@ -1,5 +1,7 @@
 //! Payments with less protection than [`pay`](crate::pay::pay). The drill compares them. Don't copy them.
 
+use std::sync::Arc;
+
 use distlock::{FencingToken, distributed_lock};
 
 use crate::app::App;
@@ -13,13 +15,13 @@ use crate::provider::Charged;
 /// # Errors
 ///
 /// Those of [`pay`](crate::pay::pay).
-pub async fn pay(app: &App, order: &str, amount: i64, device: &str) -> Result<Receipt, Error> {
+pub async fn pay(app: &Arc<App>, order: &str, amount: i64, device: &str) -> Result<Receipt, Error> {
     match app.config.protection {
         Protection::None => charge_if_open(app, order, amount).await,
         Protection::DeviceKey => once_for_each_device(app, order, amount, device).await,
         Protection::Lock => one_at_a_time(app, order, amount).await,
         Protection::Idempotent => once(app, order, amount).await,
-        Protection::All => pay::pay(app, order, amount).await,
+        Protection::All => pay::pay(app.clone(), order.to_owned(), amount).await,
     }
 }
 

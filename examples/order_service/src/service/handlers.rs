@@ -84,10 +84,10 @@ pub(super) async fn pay(
     headers: HeaderMap,
     Body(Agreed { amount }): Body<Agreed>,
 ) -> Result<Json<Receipt>, Error> {
-    // If the customer hangs up, this handler is dropped. The task goes on, so that the payment needn't be settled later.
+    // `pay` finishes without this task, too. The task counts its outcome even after a panic, or if the customer hangs up.
     let at_work = tokio::spawn(async move {
         let outcome = match app.config.protection {
-            Protection::All => pay::pay(&app, &order, amount).await,
+            Protection::All => pay::pay(app, order, amount).await,
             _ => weaker::pay(&app, &order, amount, &idempotency_key(&headers)?).await,
         };
         observe::note_payment(&outcome);
@@ -118,7 +118,7 @@ pub(super) async fn transfer(
     Body(new): Body<NewTransfer>,
 ) -> Result<Json<Transfer>, Error> {
     let transfer = Transfer { from: new.from.0, to: new.to.0, amount: new.amount };
-    transfer::transfer(&app, &idempotency_key(&headers)?, &transfer).await?;
+    transfer::transfer(app, idempotency_key(&headers)?, transfer.clone()).await?;
     Ok(Json(transfer))
 }
 
