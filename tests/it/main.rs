@@ -44,6 +44,7 @@ mod ending;
 mod events;
 mod exclusion;
 mod fencing;
+mod format1;
 mod going_down;
 mod idempotent;
 mod inspecting;

@@ -1,0 +1,73 @@
+//! Today's library on the data that distlock 0.1.0 has stored: `tests/fixtures/format-1`.
+
+/// Declares the tests that every store passes. `$load` returns the store's [`Fixture`], and the server to keep alive.
+macro_rules! store_tests {
+    ($load:expr) => {
+        store_tests!($load;
+            records::attribute_records_replay,
+            records::request_records_replay,
+            records::error_record_replays_its_error,
+            records::other_fingerprints_are_refused,
+            records::other_functions_are_refused,
+            records::other_keys_are_refused,
+            records::forgotten_record_is_replaced,
+            locks::exclusive_lock_excludes_every_mode,
+            locks::readers_admit_only_readers,
+            locks::held_permits_count,
+            locks::fencing_tokens_keep_rising,
+        );
+    };
+    ($load:expr; $($module:ident::$test:ident,)*) => {
+        $(#[tokio::test]
+        async fn $test() {
+            let (fixture, _server) = $load.await;
+            fixture.locks.scope(Box::pin(crate::format1::$module::$test(&fixture))).await;
+        })*
+    };
+}
+
+mod locks;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod records;
+mod redis;
+mod shop;
+
+use std::time::{Duration, SystemTime};
+
+use distlock::LockManager;
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// When the fixtures were written, since the Unix epoch.
+const WRITTEN: Duration = Duration::from_secs(1_798_177_296);
+
+/// A store with a fixture in it.
+struct Fixture {
+    locks: LockManager,
+    #[cfg(feature = "postgres")]
+    url: String,
+    /// The last fencing token of the key `fenced`.
+    last_fence: u64,
+}
+
+impl Fixture {
+    async fn connect(url: String, last_fence: u64) -> Fixture {
+        let builder = LockManager::builder().url(&url).ttl(DAY).connect_timeout(HOUR).command_timeout(HOUR);
+        Fixture {
+            locks: builder.build().await.unwrap(),
+            #[cfg(feature = "postgres")]
+            url,
+            last_fence,
+        }
+    }
+}
+
+/// The milliseconds to add to each time in a fixture, so that nothing has expired.
+///
+/// This also puts the fencing counters half a day ahead. Otherwise the server's clock would make tokens rise, even if no counter was read.
+fn time_shift() -> i64 {
+    let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap();
+    millis(SystemTime::UNIX_EPOCH.elapsed().unwrap() + DAY / 2) - millis(WRITTEN)
+}

@@ -1,0 +1,49 @@
+//! The locks of an old process exclude today's calls, as in a rolling update.
+
+use distlock::{LockError, LockGuard, Mode};
+
+use super::{DAY, Fixture};
+
+pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &Fixture) {
+    for key in ["held:exclusive", "held:50%}off"] {
+        assert_held(locks.lock(key).acquire().await);
+        assert_held(locks.lock(key).fencing_token(true).acquire().await);
+        assert_held(locks.lock(key).mode(Mode::Read).acquire().await);
+        assert_held(locks.lock(key).permits(3).acquire().await);
+        assert_held(locks.lock_all(["free", key]).acquire().await);
+        let idempotent = locks.lock(key).idempotent(DAY).run(async { Ok(()) }).await;
+        assert!(idempotent.as_ref().is_err_and(LockError::is_busy), "{idempotent:?}");
+    }
+}
+
+pub(super) async fn readers_admit_only_readers(Fixture { locks, .. }: &Fixture) {
+    locks.lock("held:readers").mode(Mode::Read).acquire().await.unwrap().release().await.unwrap();
+    assert_held(locks.lock("held:readers").acquire().await);
+    assert_held(locks.lock("held:readers").permits(3).acquire().await);
+}
+
+pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
+    let third = locks.lock("held:permits").permits(3).acquire().await.unwrap();
+    // The limit of the holders also applies to a caller with a higher one.
+    for permits in [3, 4] {
+        let fourth = locks.lock("held:permits").permits(permits).acquire().await;
+        assert!(fourth.as_ref().is_err_and(LockError::is_busy), "{fourth:?}");
+    }
+    third.release().await.unwrap();
+    assert_held(locks.lock("held:permits").acquire().await);
+    assert_held(locks.lock("held:permits").mode(Mode::Read).acquire().await);
+}
+
+pub(super) async fn fencing_tokens_keep_rising(Fixture { locks, last_fence, .. }: &Fixture) {
+    let guard = locks.lock("fenced").fencing_token(true).acquire().await.unwrap();
+    let token = guard.lease().fencing_token().unwrap().get();
+    // The old process may have used the next 15 tokens for its local queue.
+    assert!(token >= last_fence + 16, "{token} follows {last_fence}");
+    guard.release().await.unwrap();
+}
+
+#[track_caller]
+fn assert_held(answer: Result<LockGuard, LockError>) {
+    let error = answer.unwrap_err();
+    assert!(matches!(&error, LockError::Busy { holder, .. } if holder.contains("shop-1")), "{error:?}");
+}
