@@ -131,7 +131,9 @@ impl Source {
 
     fn whole(&self) -> &(String, redis::Script) {
         self.whole.get_or_init(|| {
-            let whole = PARTS.iter().fold(self.text.to_owned(), |text, (mark, part)| text.replace(mark, part));
+            // A copy of the sources may have CRLF line endings.
+            let with_lf = |text: &str| text.replace("\r\n", "\n");
+            let whole = PARTS.iter().fold(with_lf(self.text), |text, (mark, part)| text.replace(mark, &with_lf(part)));
             let hashed = redis::Script::new(&whole);
             (whole, hashed)
         })
@@ -280,6 +282,12 @@ mod tests {
         for source in scripts.into_iter().chain([&ACQUIRE_ALL, &RAISE]) {
             assert!(!source.whole().0.contains("-- include"), "{}", source.whole().0);
         }
+    }
+
+    #[test]
+    fn crlf_gives_the_same_script() {
+        let crlf: String = ACQUIRE_ALL.text.lines().flat_map(|line| [line, "\r\n"]).collect();
+        assert_eq!(Source::new(crlf.leak()).whole().0, ACQUIRE_ALL.whole().0);
     }
 
     #[test]
