@@ -25,7 +25,8 @@ pub enum ServerCheck {
     Role,
     /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be locks that are held.
     Eviction,
-    /// Whether the server forgets locks that are held when it restarts (`appendonly no`).
+    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This check finds nothing while the server is
+    /// loading its data.
     Persistence,
     /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
     Scripts,
@@ -98,7 +99,9 @@ fn findings(info: &str) -> Vec<(ServerCheck, String)> {
         let text = "this Redis is a replica, and refuses locks until it is promoted; connect to its primary";
         findings.push((ServerCheck::Role, text.to_owned()));
     }
-    if field("aof_enabled") == Some("0") {
+    // Redis turns its append-only file off while it loads data, whatever its configuration says.
+    let is_loading = field("loading") == Some("1") || field("async_loading") == Some("1");
+    if field("aof_enabled") == Some("0") && !is_loading {
         let text = "Redis has `appendonly no`: after a restart, two callers can hold the same lock, and saved results are gone; set `appendonly yes`";
         findings.push((ServerCheck::Persistence, text.to_owned()));
     }
@@ -121,6 +124,17 @@ mod tests {
             "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
         assert!(findings(sound).is_empty());
         assert!(findings("").is_empty());
+    }
+
+    #[test]
+    fn only_persistence_is_skipped_while_loading() {
+        let checks = |state: &str| -> Vec<_> {
+            let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
+            findings(&info).into_iter().map(|(check, _)| check).collect()
+        };
+        assert_eq!(checks("loading:1\r\nasync_loading:0"), [ServerCheck::Eviction]);
+        assert_eq!(checks("loading:0\r\nasync_loading:1"), [ServerCheck::Eviction]);
+        assert_eq!(checks("loading:0\r\nasync_loading:0"), [ServerCheck::Eviction, ServerCheck::Persistence]);
     }
 
     #[test]
