@@ -49,7 +49,7 @@
 //!
 //! # Guides
 //!
-//! The folder `docs/` of the repository has a tutorial, and guides on payments, scheduled jobs, production, monitoring, testing and
+//! The folder `docs/` in this crate's source has a tutorial, and guides on payments, scheduled jobs, production, monitoring, testing and
 //! troubleshooting.
 
 #![forbid(unsafe_code)]
@@ -111,16 +111,23 @@ mod documents {
 
     documents! {
         Readme: "README.md",
-        Attribute: "distlock-macros/src/attribute.md",
         Tutorial: "docs/tutorial.md",
         HowItWorks: "docs/how-it-works.md",
         Monitoring: "docs/guides/monitoring.md",
         Payments: "docs/guides/payments.md",
-        Production: "docs/guides/production.md",
         ScheduledJobs: "docs/guides/scheduled-jobs.md",
         Sharing: "docs/guides/sharing.md",
-        Testing: "docs/guides/testing.md",
         Troubleshooting: "docs/guides/troubleshooting.md",
+    }
+
+    #[cfg(feature = "tls")]
+    documents! {
+        Production: "docs/guides/production.md",
+    }
+
+    #[cfg(feature = "test-util")]
+    documents! {
+        Testing: "docs/guides/testing.md",
     }
 
     #[cfg(feature = "postgres")]

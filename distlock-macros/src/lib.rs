@@ -35,7 +35,7 @@ use crate::check::Spec;
 use crate::function::Function;
 use crate::mistakes::Mistakes;
 
-// The facade tests the programs in it. Here, the runtime and `redis` would be built once more for them.
+// `tests/documents.rs` tests the programs in it. Here, the runtime and `redis` would be built once more for them.
 #[cfg_attr(not(doctest), doc = include_str!("attribute.md"))]
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
