@@ -61,6 +61,7 @@ mod odd_stores;
 mod odd_callers;
 mod odd_runtimes;
 mod on_drop;
+mod packages;
 mod passing_faults;
 #[cfg(feature = "postgres")]
 mod postgres;

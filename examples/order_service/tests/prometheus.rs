@@ -268,7 +268,7 @@ fn filled_in(expression: &str) -> String {
 }
 
 fn observability(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("observability").join(path).canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/observability").join(path).canonicalize().unwrap()
 }
 
 fn free_port() -> u16 {

@@ -1,4 +1,4 @@
-# promtool test rules examples/order_service/observability/prometheus/alerts_test.yml
+# promtool test rules docs/observability/prometheus/alerts_test.yml
 rule_files:
   - alerts.yml
 

@@ -1,7 +1,7 @@
 # Alerts about locks. Adjust the thresholds to your service. docs/guides/monitoring.md says what each alert means.
 #
-#   promtool check rules examples/order_service/observability/prometheus/alerts.yml
-#   promtool test rules examples/order_service/observability/prometheus/alerts_test.yml
+#   promtool check rules docs/observability/prometheus/alerts.yml
+#   promtool test rules docs/observability/prometheus/alerts_test.yml
 groups:
   - name: distlock
     rules:

@@ -1,6 +1,6 @@
-# For the example, with a service on port 8080:
+# For `examples/order_service`, with a service on port 8080:
 #
-#   prometheus --config.file=examples/order_service/observability/prometheus/prometheus.yml --storage.tsdb.path=/tmp/distlock-prometheus
+#   prometheus --config.file=docs/observability/prometheus/prometheus.yml --storage.tsdb.path=/tmp/distlock-prometheus
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
