@@ -54,6 +54,8 @@ mod kinds;
 mod leases;
 mod lost;
 mod misuse;
+#[cfg(feature = "thorough")]
+mod msrv;
 mod native;
 mod nesting;
 mod observing;

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::contender::{Contender, LIBRARIES, Program};
 
 /// The versions that this program was built with.
-const LOCK_FILE: &str = include_str!("../../../Cargo.lock");
+const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
 /// Lines of Markdown: the date, the machine, the versions.
 pub(crate) fn description() -> String {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn versions_come_from_the_lock_file() {
-        assert_eq!(of_package("distlock"), env!("CARGO_PKG_VERSION"));
+        assert_eq!(of_package("distlock-compare"), env!("CARGO_PKG_VERSION"));
         assert_ne!(of_package("rslock"), "unknown");
         assert_eq!(of_package("no-such-package"), "unknown");
     }

@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::needs;
 
-/// All steps share one target folder and, but for the last one, one set of features, so that nothing is built twice.
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
+
+/// All steps share one target folder and, within the workspace, one set of features, so that nothing is built twice.
 struct Step {
     name: &'static str,
     /// A call of cargo, or of a program that a step before has built.
@@ -102,6 +105,22 @@ const GROUPS: &[Group] = &[
         Step { name: "drill, in short", command: "examples/drill --quick", env: &[] },
         Step { name: "a minute of faults at random", command: "distlock-robustness --minutes 1", env: &[] },
     ],
+    // The comparison is a workspace of its own.
+    &[Step {
+        name: "formatting of the comparison",
+        command: "cargo fmt --manifest-path tests/compare/Cargo.toml --check",
+        env: &[],
+    }],
+    &[Step {
+        name: "clippy on the comparison",
+        command: "cargo clippy --manifest-path tests/compare/Cargo.toml --all-targets -- --deny warnings",
+        env: &[("CARGO_TARGET_DIR", TARGET)],
+    }],
+    &[Step {
+        name: "tests of the comparison",
+        command: "cargo test --manifest-path tests/compare/Cargo.toml",
+        env: &[("CARGO_TARGET_DIR", TARGET)],
+    }],
 ];
 
 /// Runs every step and stops at the first that fails, naming it. Prints at the end how long each one took.
@@ -120,10 +139,12 @@ pub(crate) fn robustness(options: &[&str]) -> Result<(), String> {
     needs::succeed(cargo().args(["run", "--package", "distlock-robustness", "--"]).args(options))
 }
 
-/// Builds and runs the comparison. It is named as a package, so that the library has its default features there: together with
-/// others it would be built with theirs, too.
+/// Builds and runs the comparison.
 pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
-    needs::succeed(cargo().args(["run", "--release", "--package", "distlock-compare", "--"]).args(options))
+    const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compare/Cargo.toml");
+    needs::succeed(
+        cargo().args(["run", "--release", "--manifest-path", MANIFEST, "--target-dir", TARGET, "--"]).args(options),
+    )
 }
 
 /// Cargo sets CARGO for what it runs, so that the same toolchain is used again.
@@ -150,7 +171,6 @@ fn run_steps(times: &mut Vec<(&'static str, Duration)>) -> Result<(), String> {
 /// Runs an application that depends on `redis` itself: on the version in our lock file, and on the oldest one that we allow.
 fn run_application() -> Result<(), String> {
     const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/application/Cargo.toml");
-    const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
     let newest = version_after("name = \"redis\"\nversion = ", include_str!("../../../Cargo.lock"))?;
     let oldest = version_after("\nredis = { version = ", include_str!("../../../Cargo.toml"))?;
     for version in [newest, oldest] {
@@ -204,7 +224,7 @@ impl Step {
             Some("cargo") | None => cargo(),
             Some(program) => Command::new(built().join(program)),
         };
-        command.args(words).envs(self.env.iter().copied());
+        command.current_dir(ROOT).args(words).envs(self.env.iter().copied());
         command
     }
 
