@@ -100,6 +100,18 @@ pub use distlock_macros::key as __key;
 #[doc(hidden)]
 pub use distlock_runtime::private as __private;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use distlock_runtime::backend;
+
+#[doc(hidden)]
+#[deprecated(note = "read docs/guides/production.md")]
+pub mod topologies {}
+
+#[doc(hidden)]
+#[deprecated(note = "read docs/guides/monitoring.md")]
+pub mod observability {}
+
 /// Has the programs in the documents compiled, and run where they need no server.
 #[cfg(doctest)]
 mod documents {

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::compat::conformance::IntoStore;
 use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Renewed, Store, StoreError};
 
 /// The ttl of leases that end during a rule.
@@ -34,7 +35,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// How long a rule waits for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Checks all rules, at the same time, on the running Tokio runtime.
+/// Checks all rules, at the same time, on the running Tokio runtime. `store` is an `Arc` of a [`Store`], or an `Arc<dyn Store>`.
 ///
 /// # Panics
 ///
@@ -43,7 +44,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// # Examples
 ///
 /// The module [`store`](crate::store) has a store that passes.
-pub async fn check(store: Arc<dyn Store>) {
+pub async fn check<Trait: ?Sized>(store: impl IntoStore<Trait>) {
+    let store = store.into_store();
     store.connect().await.unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
     let attended = store.clone();
     let background = tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
+mod compat;
 #[doc(hidden)]
 pub mod private;
 #[cfg(feature = "postgres")]
@@ -35,6 +36,9 @@ pub use backoff::Backoff;
 pub use call::LockGuard;
 #[cfg(feature = "idempotent")]
 pub use call::track_replay;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::backend;
 pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;

@@ -40,6 +40,9 @@ mod store;
 
 pub use self::store::TestStore;
 use crate::call;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::test_util::TestBackend;
 
 /// Returns the keys of all locks under which the calling code runs: those of annotated functions, and of
 /// [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a guard, because a guard can be held anywhere.

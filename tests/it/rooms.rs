@@ -21,15 +21,15 @@ const SEAMS: &[(&str, &[&str])] = &[
     ("tokio::spawn", &["task"]),
 ];
 
-/// Helps for tests, which see all rooms.
-const FOR_TESTS: &[&str] = &["conformance", "sim", "test_util"];
+/// The deprecated API and the helps for tests. They see all rooms, and no room imports them.
+const OUTSIDE: &[&str] = &["compat", "conformance", "sim", "test_util"];
 
 #[test]
 fn each_room_imports_only_what_stands_below_it() {
     let files = files(&["distlock-runtime/src"], "rs");
     let exports = &files.iter().find(|file| room(file) == "lib").unwrap().text;
     let mut wrong = Vec::new();
-    for file in files.iter().filter(|file| room(file) != "lib" && !FOR_TESTS.contains(&room(file))) {
+    for file in files.iter().filter(|file| room(file) != "lib" && !OUTSIDE.contains(&room(file))) {
         let from = room(file);
         for (line, number) in code(file) {
             let imported = imports(line).into_iter().map(|name| room_of(name, exports));
@@ -43,7 +43,7 @@ fn each_room_imports_only_what_stands_below_it() {
 #[test]
 fn only_the_seams_have_time_threads_and_chance() {
     let mut wrong = Vec::new();
-    let is_simulated = |file: &&File| room(file) != "stores" && !FOR_TESTS.contains(&room(file));
+    let is_simulated = |file: &&File| room(file) != "stores" && !OUTSIDE.contains(&room(file));
     for file in files(&["distlock-runtime/src"], "rs").iter().filter(is_simulated) {
         for (line, number) in code(file) {
             let bad = SEAMS.iter().filter(|(name, rooms)| line.contains(name) && !rooms.contains(&room(file)));

@@ -132,6 +132,11 @@ impl StoreError {
         self
     }
 
+    /// The same, where the next attempt needs a new token.
+    pub(crate) fn into_unsettled(self) -> StoreError {
+        StoreError { kind: Kind::Unsettled, ..self }
+    }
+
     /// The same, where an earlier request may have been carried out. If the key contains something that isn't a
     /// lock, that request wasn't.
     pub(crate) fn after_unanswered(mut self) -> StoreError {

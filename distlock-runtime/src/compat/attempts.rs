@@ -1,0 +1,106 @@
+//! The attempts for each lock. A store tracks its unanswered requests itself, while a backend leaves that to distlock.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::backend::{Attempt, FORGET, Route, value};
+use crate::clock::Time;
+use crate::store::Lock;
+use crate::token::Token;
+
+/// Has a record, by token and key, for each lock that the backend may have.
+#[derive(Default)]
+pub(super) struct Attempts(Mutex<HashMap<String, Record>>);
+
+#[derive(Clone)]
+pub(super) struct Record {
+    pub(super) value: String,
+    pub(super) granted: bool,
+    /// How many requests may still set the lock.
+    pub(super) unanswered: u32,
+    /// The connection of the last such request.
+    pub(super) route: Option<Arc<dyn Route>>,
+    expires: Time,
+}
+
+/// A request in flight. It updates the records when it is dropped, so that a cancelled one counts as unanswered.
+pub(super) struct Request<'a> {
+    attempts: &'a Attempts,
+    locks: &'a [Lock<'a>],
+    pub(super) values: Vec<String>,
+    pub(super) attempt: Attempt,
+    pub(super) route: Option<Arc<dyn Route>>,
+    /// `None` while there is no answer.
+    pub(super) granted: Option<bool>,
+}
+
+impl Attempts {
+    /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new value.
+    pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> Request<'a> {
+        let mut records = self.records();
+        if records.len() + locks.len() > records.capacity() {
+            // A lock that expires is never released, so its record has to expire, too.
+            let now = Time::now();
+            records.retain(|_, record| record.expires > now);
+        }
+        let is_repeated = locks.iter().any(|lock| lock.asked_before || records.contains_key(&id(lock)));
+        let fresh = (is_repeated && !reuses_values).then(|| Token::new(false));
+        let values = locks.iter().map(|lock| {
+            let token = fresh.as_ref().map_or(lock.token, Token::as_str);
+            let record = records.entry(id(lock)).or_insert_with(|| Record::new(&Lock { token, ..*lock }));
+            record.unanswered = record.unanswered.saturating_add(1);
+            record.expires = expiry(lock);
+            record.value.clone()
+        });
+        let attempt = if is_repeated { Attempt::Repeated } else { Attempt::First };
+        Request { attempts: self, locks, values: values.collect(), attempt, route: None, granted: None }
+    }
+
+    /// Returns the record of a lock, and keeps it for another lease.
+    pub(super) fn get(&self, lock: &Lock<'_>) -> Record {
+        let mut records = self.records();
+        let Some(record) = records.get_mut(&id(lock)) else { return Record::new(lock) };
+        record.expires = expiry(lock);
+        record.clone()
+    }
+
+    pub(super) fn remove(&self, lock: &Lock<'_>) {
+        self.records().remove(&id(lock));
+    }
+
+    fn records(&self) -> MutexGuard<'_, HashMap<String, Record>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Record {
+    fn new(lock: &Lock<'_>) -> Record {
+        Record { value: value(lock), granted: false, unanswered: 0, route: None, expires: expiry(lock) }
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        let mut records = self.attempts.records();
+        for id in self.locks.iter().map(id) {
+            let Some(record) = records.get_mut(&id) else { continue };
+            let Some(granted) = self.granted else {
+                record.route.clone_from(&self.route);
+                continue;
+            };
+            record.granted |= granted;
+            record.unanswered = record.unanswered.saturating_sub(1);
+            if !record.granted && record.unanswered == 0 {
+                records.remove(&id);
+            }
+        }
+    }
+}
+
+fn id(lock: &Lock<'_>) -> String {
+    [lock.token, lock.key].concat()
+}
+
+fn expiry(lock: &Lock<'_>) -> Time {
+    Time::now().saturating_add(lock.ttl).saturating_add(FORGET)
+}

@@ -1,0 +1,255 @@
+//! The trait `Backend` and its types. Programs depend on each signature and default in this module.
+
+#![allow(missing_docs, reason = "the module is hidden")]
+
+mod entry;
+
+use std::fmt;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::entry::{Entry, Fencing};
+pub(super) use self::entry::{WeakLost, split, value};
+use super::StoreBackend;
+use crate::store::Store;
+pub use crate::store::{Boxed as BoxFuture, LockMode as Kind, StoreError as BackendError};
+use crate::{FencingToken, MemoryStore};
+
+#[deprecated(note = "use `MemoryStore`")]
+pub type MemoryBackend = StoreBackend<MemoryStore>;
+
+/// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
+pub trait Backend: fmt::Debug + Send + Sync + 'static {
+    /// Connects the running Tokio runtime: the caller's, and the watchdog's.
+    fn prepare(&self) -> BoxFuture<'_, Result<(), BackendError>>;
+
+    /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one delays no other.
+    fn place(&self, key: &str) -> usize {
+        let _ = key;
+        0
+    }
+
+    /// Whether a failed attempt may be repeated with the same value. If not, the backend has no queue either.
+    fn reuses_values(&self) -> bool {
+        true
+    }
+
+    /// Why the backend has only exclusive locks, if so.
+    fn only_exclusive(&self) -> Option<&'static str> {
+        Some("this backend has none but exclusive locks")
+    }
+
+    /// distlock doesn't call this. It exists for wrappers that forward it.
+    fn passed_on(&self, _: Entry<'_>) {}
+
+    /// The store that a lock manager can use in place of this backend. Only distlock implements this.
+    fn __store(&self) -> Option<Arc<dyn Store>> {
+        None
+    }
+
+    /// Sets `entry` if its key is free, or has the same value. The backend may fill in `route` before it sends the request.
+    fn acquire<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        attempt: Attempt,
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>>;
+
+    /// Sets `entry` if it is next. Otherwise it stays in the queue, as long as this is repeated within [`PATIENCE`].
+    fn wait<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<Turn, BackendError>> {
+        Box::pin(async move {
+            Ok(match self.acquire(entry, Attempt::Repeated, route).await? {
+                Acquired::Granted(fencing_token) => Turn::Come { fencing_token, others: true },
+                Acquired::Held { value, remaining } => Turn::Waits { value, remaining, first: true },
+            })
+        })
+    }
+
+    /// Reports the locks that are handed over to `waiter`, until the subscription fails.
+    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
+        let _ = (waiter, listener);
+        Box::pin(std::future::pending())
+    }
+
+    /// Whether `acquire_all` is atomic. If not, each attempt needs new values.
+    fn acquires_all_at_once(&self) -> bool {
+        false
+    }
+
+    /// Sets all entries, or none.
+    fn acquire_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<AcquiredAll, BackendError>> {
+        Box::pin(async move {
+            for (index, entry) in entries.iter().enumerate() {
+                if entry.fencing.is_some() {
+                    return Err(BackendError::lasting("the backend has no fencing tokens for several locks"));
+                }
+                let refused = match self.acquire(*entry, Attempt::Repeated, route).await {
+                    Ok(Acquired::Granted(_)) => continue,
+                    Ok(Acquired::Held { value, remaining }) => Ok(AcquiredAll::Held { index, value, remaining }),
+                    Err(error) => Err(error),
+                };
+                let taken = entries.get(..index).unwrap_or_default();
+                let given_back = self.release_all(taken).await.into_iter().try_for_each(|released| released.map(drop));
+                // After any failed release, a lock may still be held.
+                return given_back.map_err(|error| BackendError::unanswered(error.to_string())).and(refused);
+            }
+            Ok(AcquiredAll::Granted(None))
+        })
+    }
+
+    /// Returns a new fencing token if all entries are held.
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
+        let _ = entries;
+        Box::pin(ready(Err(BackendError::lasting("the backend has no fencing tokens for locks that are held"))))
+    }
+
+    /// Deletes `entry` if it is held, and removes it from the queue.
+    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>>;
+
+    /// Restarts the lease of each entry that is held. The answers are in the order of the entries.
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>>;
+
+    /// Releases each entry. The answers are in the order of the entries.
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>>;
+}
+
+impl<B: Backend + ?Sized> Backend for Arc<B> {
+    fn prepare(&self) -> BoxFuture<'_, Result<(), BackendError>> {
+        (**self).prepare()
+    }
+
+    fn place(&self, key: &str) -> usize {
+        (**self).place(key)
+    }
+
+    fn reuses_values(&self) -> bool {
+        (**self).reuses_values()
+    }
+
+    fn acquires_all_at_once(&self) -> bool {
+        (**self).acquires_all_at_once()
+    }
+
+    fn only_exclusive(&self) -> Option<&'static str> {
+        (**self).only_exclusive()
+    }
+
+    fn passed_on(&self, entry: Entry<'_>) {
+        (**self).passed_on(entry);
+    }
+
+    fn __store(&self) -> Option<Arc<dyn Store>> {
+        (**self).__store()
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        attempt: Attempt,
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+        (**self).acquire(entry, attempt, route)
+    }
+
+    fn wait<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<Turn, BackendError>> {
+        (**self).wait(entry, route)
+    }
+
+    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
+        (**self).listen(waiter, listener)
+    }
+
+    fn acquire_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+        route: &'a mut Option<Arc<dyn Route>>,
+    ) -> BoxFuture<'a, Result<AcquiredAll, BackendError>> {
+        (**self).acquire_all(entries, route)
+    }
+
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
+        (**self).mint(entries)
+    }
+
+    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>> {
+        (**self).release(entry)
+    }
+
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+        (**self).renew(entries)
+    }
+
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
+        (**self).release_all(entries)
+    }
+}
+
+/// The connection of an attempt. A release over it can't overtake that attempt.
+pub trait Route: Send + Sync {
+    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>>;
+}
+
+/// Receives the notifications of [`Backend::listen`].
+pub trait Listener: Send + Sync {
+    fn connected(&self);
+
+    fn handed_over(&self, token: &str);
+}
+
+/// How long a waiting caller may be silent before others pass it.
+pub const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a caller has to claim a lock that was handed over.
+pub const CLAIM: Duration = Duration::from_secs(1);
+/// How long a waiting caller may be silent before it loses its place.
+pub const FORGET: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attempt {
+    First,
+    Repeated,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Acquired {
+    Granted(Option<FencingToken>),
+    Held { value: String, remaining: Duration },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AcquiredAll {
+    Granted(Option<FencingToken>),
+    Held { index: usize, value: String, remaining: Duration },
+    Foreign { index: usize, found: String },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Turn {
+    Come { fencing_token: Option<FencingToken>, others: bool },
+    Waits { value: String, remaining: Duration, first: bool },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewed {
+    Extended,
+    NotHeld,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Released {
+    Freed,
+    Left,
+    NotHeld,
+}

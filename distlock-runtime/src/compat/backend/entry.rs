@@ -1,0 +1,85 @@
+use std::sync::Weak;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::Kind;
+use crate::store::Lock;
+
+/// A lock as a backend sees it.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Entry<'a> {
+    pub key: &'a str,
+    /// `<uuid>/<owner>`. A slash follows if the lock is exclusive and isn't acquired in the queue.
+    pub value: &'a str,
+    pub ttl: Duration,
+    pub timeout: Duration,
+    pub kind: Kind,
+    /// How soon the caller tries again if it is refused.
+    pub returning: Option<Duration>,
+    pub fencing: Option<Fencing>,
+    /// The name of the lock manager in 32 characters, if the entry may be in the queue.
+    pub waiter: Option<&'a str>,
+    /// The entry carries this callback, so that it reaches a `TestBackend` through any wrapper.
+    pub(in crate::compat) lost: Option<&'a WeakLost>,
+}
+
+/// Reports the token of a lost lock to a lock manager.
+pub(in crate::compat) type WeakLost = Weak<dyn Fn(&str) + Send + Sync>;
+
+/// Asks for `count` consecutive fencing tokens, all greater than `above`. The backend returns the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Fencing {
+    pub count: u32,
+    pub above: u64,
+}
+
+impl Fencing {
+    pub const ONE: Fencing = Fencing { count: 1, above: 0 };
+}
+
+impl<'a> Entry<'a> {
+    pub fn new(key: &'a str, value: &'a str, ttl: Duration, timeout: Duration) -> Entry<'a> {
+        let kind = Kind::Exclusive;
+        Entry { key, value, ttl, timeout, kind, returning: None, fencing: None, waiter: None, lost: None }
+    }
+
+    #[must_use]
+    pub fn with_kind(self, kind: Kind) -> Entry<'a> {
+        Entry { kind, ..self }
+    }
+
+    #[must_use]
+    pub fn returning_within(self, time: Duration) -> Entry<'a> {
+        Entry { returning: Some(time), ..self }
+    }
+
+    #[must_use]
+    pub fn with_fencing(self, fencing: Fencing) -> Entry<'a> {
+        Entry { fencing: Some(fencing), ..self }
+    }
+
+    #[must_use]
+    pub fn with_waiter(self, waiter: &'a str) -> Entry<'a> {
+        Entry { waiter: Some(waiter), ..self }
+    }
+}
+
+/// Formats [`Entry::value`].
+pub(in crate::compat) fn value(lock: &Lock<'_>) -> String {
+    let end = if lock.waits || lock.mode.is_shared() { "" } else { "/" };
+    format!("{}/{}{end}", lock.token, lock.owner)
+}
+
+/// Splits a value into token and owner. A value of another form serves as both.
+pub(in crate::compat) fn split(value: &str) -> (&str, &str) {
+    match value.split_once('/') {
+        // A backend may append a `+` while others wait.
+        Some((token, owner)) if Uuid::try_parse(token).is_ok() => {
+            (token, owner.strip_suffix("/+").or(owner.strip_suffix('/')).unwrap_or(owner))
+        }
+        _ => (value, value),
+    }
+}

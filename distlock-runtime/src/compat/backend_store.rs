@@ -1,0 +1,290 @@
+//! A [`Store`] over a [`Backend`], so that a lock manager can use it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::slice::from_ref;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::{Notify, broadcast};
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::attempts::{Attempts, Request};
+use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
+use crate::store::{
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError,
+    Unsupported, WaitEvent,
+};
+use crate::{FencingToken, task};
+
+/// How often a waiting caller asks, to keep its place in the queue.
+const HEARTBEAT: Duration = Duration::from_millis(300);
+
+/// The pause of a waiting caller after a transient error, or near the end of the holder's lease.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+
+/// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late by this much.
+const RETRY_MARGIN: Duration = Duration::from_millis(250);
+
+pub(super) struct BackendStore {
+    backend: Box<dyn Backend>,
+    /// Whether `check` accepts locks that need a fencing token.
+    pub(super) fences: bool,
+    attempts: Attempts,
+    highest_token: AtomicU64,
+    /// The name of this lock manager in queues.
+    waiter: String,
+    /// Starts the subscription, which nobody needs before a caller waits.
+    subscribe: Notify,
+    /// Wakes the waiting caller that has a token, or with `None` all of them.
+    wakeups: broadcast::Sender<Option<String>>,
+    lost: OnceLock<WeakLost>,
+}
+
+impl Store for BackendStore {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let (option, reason) = match (lock.mode, self.backend.only_exclusive()) {
+            _ if lock.idempotent => ("idempotent", "a `Backend` saves no results; use a `Store`"),
+            _ if lock.fenced && !self.fences => ("fencing_token", "this backend has no fencing tokens"),
+            (LockMode::Read, Some(reason)) => ("mode", reason),
+            (LockMode::Permits(_), Some(reason)) => ("permits", reason),
+            _ => return Ok(()),
+        };
+        Err(Unsupported { option, reason: reason.to_owned() })
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.backend.prepare()
+    }
+
+    fn may_overtake(&self) -> bool {
+        true
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move {
+            match self.ask(locks, false).await {
+                // After this error, the lock manager releases the locks and goes on with a new token.
+                Err(error) if error.is_transient() && !self.reuses_values(locks) => Err(error.into_unsettled()),
+                Err(error) if error.is_interrupted() => {
+                    match self.ask(locks, false).await.map_err(StoreError::after_unanswered)? {
+                        Acquired::Refused(refusal) => Ok(Acquired::Refused(Refusal { unsettled: true, ..refusal })),
+                        acquired => Ok(acquired),
+                    }
+                }
+                answer => answer,
+            }
+        })
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        self.backend.reuses_values().then(|| Box::pin(self.queue(lock, report)) as _)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(self.by_server(locks, move |indices, locks| async move {
+            let values = self.values(&locks);
+            let answers = self.backend.renew(&self.entries(&locks, &values)).await;
+            for (index, renewed) in indices.into_iter().zip(answers) {
+                let renewed = renewed.map(|renewed| match renewed {
+                    backend::Renewed::Extended => Renewed::Extended,
+                    backend::Renewed::NotHeld => Renewed::Lost,
+                });
+                answer(index, renewed);
+            }
+        }))
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(self.by_server(locks, move |indices, locks| async move {
+            let values = self.values(&locks);
+            let answers = match self.entries(&locks, &values).as_slice() {
+                [entry] => vec![self.backend.release(*entry).await],
+                entries => self.backend.release_all(entries).await,
+            };
+            let answers = indices.into_iter().zip(&locks).zip(answers);
+            join_all(answers.map(|((index, lock), released)| async move {
+                answer(index, self.settle(lock, released).await);
+            }))
+            .await;
+        }))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            let value = self.attempts.get(&lock).value;
+            let entry = self.entry(&Lock { fenced: true, ..lock }, &value);
+            Ok(self.remember(self.backend.mint(&[entry]).await?))
+        })
+    }
+
+    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
+        Box::pin(async move {
+            self.lost.get_or_init(|| Arc::downgrade(&lost));
+            self.subscribe.notified().await;
+            loop {
+                let error = self.backend.listen(&self.waiter, self).await;
+                debug!(target: "distlock", %error, "can't subscribe to notifications, so waiting callers poll");
+                sleep(Duration::from_millis(if error.is_transient() { 500 } else { 10_000 })).await;
+            }
+        })
+    }
+}
+
+impl BackendStore {
+    pub(super) fn new(backend: impl Backend) -> BackendStore {
+        BackendStore {
+            backend: Box::new(backend),
+            fences: true,
+            attempts: Attempts::default(),
+            highest_token: AtomicU64::new(0),
+            waiter: task::uuid().simple().to_string(),
+            subscribe: Notify::new(),
+            wakeups: broadcast::Sender::new(256),
+            lost: OnceLock::new(),
+        }
+    }
+
+    async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Result<Acquired, StoreError> {
+        self.subscribe.notify_one();
+        loop {
+            let mut wakeups = self.wakeups.subscribe();
+            report(WaitEvent::Asking);
+            let pause = match self.ask(from_ref(&lock), true).await {
+                Ok(Acquired::Refused(refusal)) => {
+                    report(WaitEvent::Refused(&refusal));
+                    refusal.remaining.clamp(SHORTEST_PAUSE, HEARTBEAT)
+                }
+                Err(error) if error.is_transient() && !error.is_unsettled() => {
+                    report(WaitEvent::Failed(&error));
+                    SHORTEST_PAUSE.mul_f64(1.0 + fastrand::f64())
+                }
+                answer => return answer,
+            };
+            let woken = async { while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {} };
+            let _ = timeout(pause, woken).await;
+        }
+    }
+
+    async fn ask(&self, locks: &[Lock<'_>], in_queue: bool) -> Result<Acquired, StoreError> {
+        let mut request = self.attempts.begin(locks, self.reuses_values(locks));
+        let answer = self.send(locks, in_queue, &mut request).await;
+        if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
+            request.granted = Some(matches!(answer, Ok(Acquired::Granted(_))));
+        }
+        answer
+    }
+
+    async fn send(
+        &self,
+        locks: &[Lock<'_>],
+        in_queue: bool,
+        request: &mut Request<'_>,
+    ) -> Result<Acquired, StoreError> {
+        let granted = |token, contended| Acquired::Granted(Grant { fencing_token: self.remember(token), contended });
+        let refused = |index, value: &str, remaining| {
+            Acquired::Refused(Refusal { index, ..Refusal::by(split(value).1, remaining) })
+        };
+        Ok(match self.entries(locks, &request.values).as_slice() {
+            [entry] if in_queue => match self.backend.wait(*entry, &mut request.route).await? {
+                Turn::Come { fencing_token, others } => granted(fencing_token, others),
+                Turn::Waits { value, remaining, .. } => refused(0, &value, remaining),
+            },
+            [entry] => match self.backend.acquire(*entry, request.attempt, &mut request.route).await? {
+                backend::Acquired::Granted(token) => granted(token, false),
+                backend::Acquired::Held { value, remaining } => refused(0, &value, remaining),
+            },
+            entries => match self.backend.acquire_all(entries, &mut request.route).await? {
+                AcquiredAll::Granted(token) => granted(token, false),
+                AcquiredAll::Held { index, value, remaining } => refused(index, &value, remaining),
+                AcquiredAll::Foreign { index, found } => return Err(StoreError::foreign(found).at(index)),
+            },
+        })
+    }
+
+    /// Finds out whether an unanswered request can still set a lock after its release.
+    async fn settle(
+        &self,
+        lock: &Lock<'_>,
+        released: Result<backend::Released, StoreError>,
+    ) -> Result<Released, StoreError> {
+        let mut held = released? == backend::Released::Freed;
+        let record = self.attempts.get(lock);
+        // A lock that was held without a grant came from an unanswered request.
+        let mut one_arrived = held && !record.granted;
+        if !held
+            && let Some(route) = &record.route
+            && let Ok(released) = route.release(self.entry(lock, &record.value)).await
+        {
+            held = released == backend::Released::Freed;
+            one_arrived = true;
+        }
+        let settled = record.unanswered <= u32::from(one_arrived);
+        if settled {
+            self.attempts.remove(lock);
+        }
+        Ok(Released { held, settled })
+    }
+
+    /// Sends one batch to each server, concurrently. `send` gets the indices of the locks, and the locks.
+    async fn by_server<'a, F: Future<Output = ()>>(
+        &self,
+        locks: &[Lock<'a>],
+        send: impl Fn(Vec<usize>, Vec<Lock<'a>>) -> F,
+    ) {
+        let mut batches = BTreeMap::<usize, (Vec<_>, Vec<_>)>::new();
+        for (index, lock) in locks.iter().enumerate() {
+            batches.entry(self.backend.place(lock.key)).or_default().extend([(index, *lock)]);
+        }
+        join_all(batches.into_values().map(|(indices, locks)| send(indices, locks))).await;
+    }
+
+    fn reuses_values(&self, locks: &[Lock<'_>]) -> bool {
+        self.backend.reuses_values() && (locks.len() == 1 || self.backend.acquires_all_at_once())
+    }
+
+    fn remember(&self, token: Option<FencingToken>) -> Option<FencingToken> {
+        self.highest_token.fetch_max(token?.get() + FencingToken::STEP - 1, Ordering::Relaxed);
+        token
+    }
+
+    fn values(&self, locks: &[Lock<'_>]) -> Vec<String> {
+        locks.iter().map(|lock| self.attempts.get(lock).value).collect()
+    }
+
+    fn entries<'a>(&'a self, locks: &[Lock<'a>], values: &'a [String]) -> Vec<Entry<'a>> {
+        locks.iter().zip(values).map(|(lock, value)| self.entry(lock, value)).collect()
+    }
+
+    fn entry<'a>(&'a self, lock: &Lock<'a>, value: &'a str) -> Entry<'a> {
+        // The lock manager counts on from a token when it passes a lock to its next caller.
+        let count = u32::try_from(FencingToken::STEP).unwrap_or(u32::MAX);
+        Entry {
+            kind: lock.mode,
+            returning: lock.next_try.filter(|pause| !pause.is_zero()).map(|pause| pause.saturating_add(RETRY_MARGIN)),
+            fencing: lock.fenced.then(|| Fencing { count, above: self.highest_token.load(Ordering::Relaxed) }),
+            waiter: lock.waits.then_some(&self.waiter),
+            lost: self.lost.get(),
+            ..Entry::new(lock.key, value, lock.ttl, lock.timeout)
+        }
+    }
+}
+
+impl Listener for BackendStore {
+    fn connected(&self) {
+        let _ = self.wakeups.send(None);
+    }
+
+    fn handed_over(&self, token: &str) {
+        let _ = self.wakeups.send(Some(token.to_owned()));
+    }
+}
+
+impl fmt::Debug for BackendStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.backend.fmt(f)
+    }
+}

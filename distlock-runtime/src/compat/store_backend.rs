@@ -1,0 +1,273 @@
+//! A [`Backend`] over a [`Store`]: `MemoryBackend`, `TestBackend`, and what `LockManager::backend` returns.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::backend::{
+    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Route, Turn, WeakLost, split,
+};
+use super::waiters::Waiters;
+use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Store, StoreError, WaitEvent};
+use crate::{FencingToken, LockManager};
+
+/// Stands for the token of a holder, which a store doesn't tell.
+const UNKNOWN_TOKEN: &str = "00000000-0000-4000-8000-000000000000";
+
+/// A lock that is never acquired. It serves to ask a store what it supports.
+const PROBE: Lock<'static> = Lock::new("probe", UNKNOWN_TOKEN, Duration::from_secs(30));
+
+/// Makes a store look like a backend.
+#[derive(Clone, Default)]
+pub struct StoreBackend<S> {
+    pub(super) store: S,
+    /// The lock manager that owns the store, and runs its background work. `None` if only this backend uses the store.
+    manager: Option<LockManager>,
+    waiters: Arc<Waiters>,
+    /// The callbacks that the store has been given.
+    registered: Arc<Mutex<Vec<WeakLost>>>,
+}
+
+impl<S: Default> StoreBackend<S> {
+    /// Makes a backend without locks.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+}
+
+impl StoreBackend<Arc<dyn Store>> {
+    pub(super) fn of(manager: &LockManager) -> Self {
+        let (store, manager) = (manager.store(), Some(manager.clone()));
+        StoreBackend { store, manager, waiters: Arc::default(), registered: Arc::default() }
+    }
+}
+
+impl<S: Store> Backend for StoreBackend<S> {
+    fn prepare(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.store.connect()
+    }
+
+    fn reuses_values(&self) -> bool {
+        self.store.wait(PROBE, &|_| ()).is_some()
+    }
+
+    fn acquires_all_at_once(&self) -> bool {
+        self.reuses_values()
+    }
+
+    fn only_exclusive(&self) -> Option<&'static str> {
+        self.store.check(&Lock { mode: LockMode::Read, ..PROBE }).err().map(|_| "this backend has only exclusive locks")
+    }
+
+    fn __store(&self) -> Option<Arc<dyn Store>> {
+        self.manager.as_ref().map(LockManager::store)
+    }
+
+    fn acquire<'a>(
+        &'a self,
+        entry: Entry<'a>,
+        attempt: Attempt,
+        _: &'a mut Option<Arc<dyn Route>>,
+    ) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move {
+            let lock = Lock { asked_before: attempt == Attempt::Repeated, ..self.lock(&entry) };
+            Ok(match self.ask(&[lock]).await? {
+                Ok(grant) => Acquired::Granted(grant.fencing_token),
+                Err(by) => Acquired::Held { value: self.value(by.holder), remaining: by.remaining },
+            })
+        })
+    }
+
+    fn acquire_all<'a>(
+        &'a self,
+        entries: &'a [Entry<'a>],
+        _: &'a mut Option<Arc<dyn Route>>,
+    ) -> Boxed<'a, Result<AcquiredAll, StoreError>> {
+        Box::pin(async move {
+            Ok(match self.ask(&self.locks(entries)).await {
+                Ok(Ok(grant)) => AcquiredAll::Granted(grant.fencing_token),
+                Ok(Err(by)) => {
+                    AcquiredAll::Held { index: by.index, value: self.value(by.holder), remaining: by.remaining }
+                }
+                Err(error) if error.is_foreign() => {
+                    AcquiredAll::Foreign { index: error.index(), found: error.to_string() }
+                }
+                Err(error) => return Err(error),
+            })
+        })
+    }
+
+    fn wait<'a>(&'a self, entry: Entry<'a>, _: &'a mut Option<Arc<dyn Route>>) -> Boxed<'a, Result<Turn, StoreError>> {
+        Box::pin(async move {
+            let first = self.waiters.join(&entry);
+            let grant = match self.ask_in_queue(self.lock(&entry)).await? {
+                Ok(grant) => grant,
+                Err(by) => return Ok(Turn::Waits { value: self.value(by.holder), remaining: by.remaining, first }),
+            };
+            self.waiters.leave(&entry);
+            if entry.kind.is_shared() {
+                self.waiters.wake_first(entry.key);
+            }
+            Ok(Turn::Come { fencing_token: grant.fencing_token, others: grant.contended })
+        })
+    }
+
+    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> Boxed<'a, StoreError> {
+        Box::pin(async move { self.waiters.listen(waiter, listener).await })
+    }
+
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            let mut highest = None;
+            for entry in entries {
+                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else { return Ok(None) };
+                highest = highest.max(Some(token));
+            }
+            // The keys may be on different servers, and the later tokens of each must be above the result.
+            for entry in entries.iter().filter(|_| entries.len() > 1) {
+                let Some(token) = self.store.fencing_token(self.lock(entry)).await? else { return Ok(None) };
+                if Some(token) < highest {
+                    return Err(StoreError::permanent(
+                        "the tokens of one key lag behind; ask for one in `acquire_all`",
+                    ));
+                }
+            }
+            Ok(highest)
+        })
+    }
+
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Vec<Result<Renewed, StoreError>>> {
+        Box::pin(async move {
+            let answers = Answers::new(entries);
+            self.store.renew(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
+            let renewed =
+                |answer| if answer == store::Renewed::Extended { Renewed::Extended } else { Renewed::NotHeld };
+            answers.in_order().map(|answer| answer.map(renewed)).collect()
+        })
+    }
+
+    fn release<'a>(&'a self, entry: Entry<'a>) -> Boxed<'a, Result<Released, StoreError>> {
+        Box::pin(async move { self.release_all(&[entry]).await.pop().unwrap_or_else(no_answer) })
+    }
+
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Vec<Result<Released, StoreError>>> {
+        Box::pin(async move {
+            let answers = Answers::new(entries);
+            self.store.release(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
+            answers.in_order().zip(entries).map(|(answer, entry)| Ok(self.released(entry, answer?.held))).collect()
+        })
+    }
+}
+
+impl<S: Store> StoreBackend<S> {
+    async fn ask(&self, locks: &[Lock<'_>]) -> Result<Result<Grant, Refusal>, StoreError> {
+        let answer = granted(self.store.acquire(locks).await?)?;
+        // A backend that reuses no values undoes a refused attempt by itself.
+        if answer.as_ref().is_err_and(|refusal| refusal.unsettled) && !self.reuses_values() {
+            self.store.release(locks, &|_, _| ()).await;
+        }
+        Ok(answer)
+    }
+
+    /// Waits until the store's first answer. The place in the queue belongs to the token, so it outlives the future.
+    async fn ask_in_queue(&self, lock: Lock<'_>) -> Result<Result<Grant, Refusal>, StoreError> {
+        let (sender, mut answers) = mpsc::channel(1);
+        let report = |event: WaitEvent<'_>| match event {
+            WaitEvent::Asking => {}
+            WaitEvent::Refused(refusal) => drop(sender.try_send(Ok(Err(refusal.clone())))),
+            WaitEvent::Failed(error) => drop(sender.try_send(Err(error.copy()))),
+        };
+        let Some(mut waiting) = self.store.wait(lock, &report) else { return self.ask(&[lock]).await };
+        poll_fn(|context| match waiting.as_mut().poll(context) {
+            Poll::Ready(answer) => Poll::Ready(answer.and_then(granted)),
+            Poll::Pending => answers.try_recv().map_or(Poll::Pending, Poll::Ready),
+        })
+        .await
+    }
+
+    fn released(&self, entry: &Entry<'_>, held: bool) -> Released {
+        if !self.waiters.leave(entry) && !held {
+            return Released::NotHeld;
+        }
+        self.waiters.wake_first(entry.key);
+        if held { Released::Freed } else { Released::Left }
+    }
+
+    fn locks<'a>(&self, entries: &[Entry<'a>]) -> Vec<Lock<'a>> {
+        entries.iter().map(|entry| self.lock(entry)).collect()
+    }
+
+    fn lock<'a>(&self, entry: &Entry<'a>) -> Lock<'a> {
+        if let (Some(lost), None) = (entry.lost, &self.manager) {
+            self.register(lost);
+        }
+        let (token, owner) = split(entry.value);
+        Lock {
+            mode: entry.kind,
+            // A store that nobody else uses gets the whole value as the owner, and so returns it in a refusal.
+            owner: if self.manager.is_some() { owner } else { entry.value },
+            timeout: entry.timeout,
+            fenced: entry.fencing.is_some(),
+            waits: if entry.kind.is_shared() { entry.waiter.is_some() } else { !entry.value.ends_with('/') },
+            asked_before: true,
+            next_try: entry.returning,
+            ..Lock::new(entry.key, token, entry.ttl)
+        }
+    }
+
+    fn value(&self, holder: String) -> String {
+        if self.manager.is_some() { format!("{UNKNOWN_TOKEN}/{holder}") } else { holder }
+    }
+
+    /// Lets a `TestStore` report lost locks to a lock manager. It takes the callback at once, and has no background work.
+    fn register(&self, lost: &WeakLost) {
+        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        registered.retain(|known| known.strong_count() > 0);
+        if !registered.iter().any(|known| known.ptr_eq(lost)) {
+            registered.push(lost.clone());
+            drop(lost.upgrade().map(|lost| self.store.run_in_background(lost)));
+        }
+    }
+}
+
+impl<S: fmt::Debug> fmt::Debug for StoreBackend<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.store.fmt(f)
+    }
+}
+
+fn granted(acquired: store::Acquired) -> Result<Result<Grant, Refusal>, StoreError> {
+    match acquired {
+        store::Acquired::Granted(grant) => Ok(Ok(grant)),
+        store::Acquired::Refused(refusal) => Ok(Err(refusal)),
+        store::Acquired::Done(_) => Err(StoreError::permanent("the store returned a result that nobody asked for")),
+    }
+}
+
+/// Collects the answers to a batch, which a store gives in any order.
+struct Answers<T>(Vec<OnceLock<Result<T, StoreError>>>);
+
+impl<T> Answers<T> {
+    fn new(entries: &[Entry<'_>]) -> Answers<T> {
+        Answers(entries.iter().map(|_| OnceLock::new()).collect())
+    }
+
+    fn set(&self, index: usize, answer: Result<T, StoreError>) {
+        if let Some(slot) = self.0.get(index) {
+            slot.get_or_init(|| answer);
+        }
+    }
+
+    fn in_order(self) -> impl Iterator<Item = Result<T, StoreError>> {
+        self.0.into_iter().map(|slot| slot.into_inner().unwrap_or_else(no_answer))
+    }
+}
+
+fn no_answer<T>() -> Result<T, StoreError> {
+    Err(StoreError::unanswered("the store left out an answer"))
+}
