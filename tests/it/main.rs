@@ -24,6 +24,7 @@ mod test_util;
 mod rooms;
 mod tidy;
 
+mod compat;
 mod conformance;
 
 mod acks;

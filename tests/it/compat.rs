@@ -1,0 +1,62 @@
+//! Programs as a user of the release `00f7c5b` writes them. They use only its API, and must never need a change.
+
+#![allow(deprecated)]
+
+mod map;
+mod wrapper;
+mod locking;
+mod faults;
+mod direct;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use distlock::backend::{Backend, MemoryBackend};
+use distlock::test_util::TestBackend;
+use distlock::{LockManager, conformance};
+#[allow(unused_imports, reason = "these modules have no items")]
+use distlock::{observability, topologies};
+use harness::server::Server;
+
+use self::map::Map;
+use self::wrapper::Wrapper;
+
+/// A time that no test reaches.
+const HOUR: Duration = Duration::from_secs(3_600);
+
+async fn manager(backend: impl Backend) -> LockManager {
+    LockManager::builder().backend(backend).owner("anna").ttl(HOUR).build().await.unwrap()
+}
+
+#[tokio::test]
+async fn memory_backend_conforms() {
+    conformance::check(Arc::new(MemoryBackend::new())).await;
+}
+
+#[tokio::test]
+async fn test_backend_conforms() {
+    conformance::check(Arc::new(TestBackend::default())).await;
+}
+
+#[tokio::test]
+async fn custom_backend_without_a_queue_conforms() {
+    conformance::check(Arc::new(Map { fresh_values: true, ..Map::default() })).await;
+}
+
+#[tokio::test]
+#[should_panic(expected = "grant")]
+async fn backend_without_mutual_exclusion_does_not_conform() {
+    conformance::check(Arc::new(Map { fresh_values: true, overwrites: true, ..Map::default() })).await;
+}
+
+#[tokio::test]
+async fn backend_of_a_manager_conforms() {
+    conformance::check(LockManager::in_memory().backend()).await;
+}
+
+#[tokio::test]
+async fn wrapped_redis_backend_conforms() {
+    let server = Server::start().await;
+    let redis = LockManager::connect(&server.url()).await.unwrap().backend();
+    conformance::check(Wrapper::around(redis)).await;
+}
