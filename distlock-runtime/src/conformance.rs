@@ -23,7 +23,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::compat::conformance::IntoStore;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::conformance::check_backend;
 use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Renewed, Store, StoreError};
 
 /// The ttl of leases that end during a rule.
@@ -35,7 +37,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// How long a rule waits for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Checks all rules, at the same time, on the running Tokio runtime. `store` is an `Arc` of a [`Store`], or an `Arc<dyn Store>`.
+/// Checks all rules, at the same time, on the running Tokio runtime.
 ///
 /// # Panics
 ///
@@ -44,8 +46,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// # Examples
 ///
 /// The module [`store`](crate::store) has a store that passes.
-pub async fn check<Trait: ?Sized>(store: impl IntoStore<Trait>) {
-    let store = store.into_store();
+pub async fn check(store: Arc<dyn Store>) {
     store.connect().await.unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
     let attended = store.clone();
     let background = tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });

@@ -30,33 +30,33 @@ async fn manager(backend: impl Backend) -> LockManager {
 
 #[tokio::test]
 async fn memory_backend_conforms() {
-    conformance::check(Arc::new(MemoryBackend::new())).await;
+    conformance::check_backend(Arc::new(MemoryBackend::new())).await;
 }
 
 #[tokio::test]
 async fn test_backend_conforms() {
-    conformance::check(Arc::new(TestBackend::default())).await;
+    conformance::check_backend(Arc::new(TestBackend::default())).await;
 }
 
 #[tokio::test]
 async fn custom_backend_without_a_queue_conforms() {
-    conformance::check(Arc::new(Map { fresh_values: true, ..Map::default() })).await;
+    conformance::check_backend(Arc::new(Map { fresh_values: true, ..Map::default() })).await;
 }
 
 #[tokio::test]
 #[should_panic(expected = "grant")]
 async fn backend_without_mutual_exclusion_does_not_conform() {
-    conformance::check(Arc::new(Map { fresh_values: true, overwrites: true, ..Map::default() })).await;
+    conformance::check_backend(Arc::new(Map { fresh_values: true, overwrites: true, ..Map::default() })).await;
 }
 
 #[tokio::test]
 async fn backend_of_a_manager_conforms() {
-    conformance::check(LockManager::in_memory().backend()).await;
+    conformance::check_backend(LockManager::in_memory().backend()).await;
 }
 
 #[tokio::test]
 async fn wrapped_redis_backend_conforms() {
     let server = Server::start().await;
     let redis = LockManager::connect(&server.url()).await.unwrap().backend();
-    conformance::check(Wrapper::around(redis)).await;
+    conformance::check_backend(Wrapper::around(redis)).await;
 }
