@@ -134,10 +134,10 @@ fn keys(Spec { krate, keys, .. }: &Spec) -> TokenStream {
 // Output:
 //     let __distlock_key = KeyBuilder::new()
 //         .literal("order:")
-//         .value("order.id", format_args!("{}", key_part(&order.id)), '/')
+//         .value("order.id", &order.id, '/')
 //         .literal("/");
 //     let __distlock_key = __distlock_key
-//         .last_value("shard", format_args!("{:02}", shard))
+//         .last_value("shard", &format_args!("{:02}", shard))
 //         .finish();
 pub(crate) fn key(krate: &Path, key: &Key) -> TokenStream {
     let mixed = Span::mixed_site();
@@ -169,14 +169,13 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
     match piece {
         Piece::Literal(text) => quote_spanned!(mixed=> .literal(#text)),
         Piece::Placeholder(Placeholder { text, expr, format, .. }) => {
-            let expr = if format.value() == "{}" {
-                let place = mixed.located_at(format.span());
-                let (private, expr) = (private(krate, place), operand(expr, place));
-                quote_spanned!(place=> #private::key_part(&#expr))
+            let place = mixed.located_at(format.span());
+            let value = if format.value() == "{}" {
+                operand(expr, place)
             } else {
-                expr.to_token_stream()
+                quote_spanned!(mixed=> #krate::__private::format_args!(#format, #expr))
             };
-            let value = quote_spanned!(mixed=> #text, #krate::__private::format_args!(#format, #expr));
+            let value = quote_spanned!(place=> #text, &#value);
             if let Some(Piece::Literal(text)) = next {
                 let next = text.chars().next();
                 quote_spanned!(mixed=> .value(#value, #next))

@@ -58,6 +58,17 @@ impl fmt::Display for Key {
     }
 }
 
+/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every `None` the same key.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
+    label = "use a value that identifies the work, such as an id",
+    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, all calls with `None` would share one lock and one result"
+)]
+pub trait KeyPart: fmt::Display {}
+
+#[diagnostic::do_not_recommend]
+impl<T: fmt::Display + ?Sized> KeyPart for T {}
+
 /// Renders a key template, so that different values always give different keys.
 ///
 /// A value could otherwise run into the text behind it (`<a>:<b>` with `x:y` and `z`, or with `x` and `y:z`). So within
@@ -90,14 +101,14 @@ impl KeyBuilder {
 
     /// Appends the value of the placeholder `name`, which the character `next` of the template follows.
     #[must_use]
-    pub fn value(self, name: &'static str, value: fmt::Arguments<'_>, next: char) -> KeyBuilder {
-        self.encode(name, value, Some(next))
+    pub fn value<T: KeyPart + ?Sized>(self, name: &'static str, value: &T, next: char) -> KeyBuilder {
+        self.encode(name, format_args!("{value}"), Some(next))
     }
 
     /// Appends the value of the placeholder `name`, with which the template ends.
     #[must_use]
-    pub fn last_value(self, name: &'static str, value: fmt::Arguments<'_>) -> KeyBuilder {
-        self.encode(name, value, None)
+    pub fn last_value<T: KeyPart + ?Sized>(self, name: &'static str, value: &T) -> KeyBuilder {
+        self.encode(name, format_args!("{value}"), None)
     }
 
     fn encode(mut self, name: &'static str, value: fmt::Arguments<'_>, next: Option<char>) -> KeyBuilder {
@@ -252,12 +263,7 @@ mod tests {
     use super::*;
 
     fn pair(a: &str, b: &str) -> Result<Key, LockError> {
-        KeyBuilder::new()
-            .literal("p:")
-            .value("a", format_args!("{a}"), ':')
-            .literal(":")
-            .last_value("b", format_args!("{b}"))
-            .finish()
+        KeyBuilder::new().literal("p:").value("a", a, ':').literal(":").last_value("b", b).finish()
     }
 
     #[test]
@@ -271,8 +277,8 @@ mod tests {
     #[test]
     fn a_percent_sign_as_the_separator_is_none_of_a_value() {
         let key = |a: &str, b: &str| {
-            let key = KeyBuilder::new().value("a", format_args!("{a}"), '%').literal("%");
-            key.last_value("b", format_args!("{b}")).finish().unwrap()
+            let key = KeyBuilder::new().value("a", a, '%').literal("%");
+            key.last_value("b", b).finish().unwrap()
         };
         assert_eq!(key("x%y", "25z").as_str(), "x%25y%%25z");
         assert_ne!(key("x%y", "25z"), key("x", "25y%z"));

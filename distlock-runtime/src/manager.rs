@@ -155,6 +155,8 @@ impl LockManager {
     /// Ends the lock manager. New calls and waiting calls fail with [`LockError::ShuttingDown`]. Functions that hold a lock may
     /// go on for the time of `deadline`. Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
     ///
+    /// Until then, a running function with `on_drop = finish` can still take further locks.
+    ///
     /// These count as running functions, too: a guard, a dropped call with `on_drop = finish`, and a closure of
     /// [`Lease::spawn_blocking`](crate::Lease::spawn_blocking). Functions with `on_lost = finish` aren't stopped,
     /// but their locks are freed. If Redis can't be reached, this returns about two seconds after the deadline, and the locks

@@ -2,7 +2,6 @@
 
 #[cfg(feature = "idempotent")]
 use std::any::type_name;
-use std::fmt::{self, Display};
 
 pub use std::boxed::Box;
 
@@ -11,7 +10,7 @@ pub use core::time::Duration;
 pub use core::{concat, format_args, module_path, stringify};
 
 pub use crate::key::Keys;
-pub use crate::key::{Key, KeyBuilder};
+pub use crate::key::{Key, KeyBuilder, KeyPart};
 pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
@@ -23,32 +22,6 @@ use crate::events;
 pub use crate::manager::finish::{Started, finish_on_drop};
 use crate::manager::scope;
 use crate::request::{Acquisition, Identity, ResultType};
-
-/// What a key may be made of. The compiler's own message would suggest `{:?}`, which gives every `None` the same key.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
-    label = "use a value that identifies the work, such as an id",
-    note = "for an `Option`, handle `None` in the caller and pass the inner value: with `{{:?}}`, all calls with `None` would share one lock and one result"
-)]
-pub trait KeyPart: Display {}
-
-#[diagnostic::do_not_recommend]
-impl<T: Display + ?Sized> KeyPart for T {}
-
-/// The value of a placeholder.
-pub fn key_part<T: KeyPart + ?Sized>(value: &T) -> Shown<'_, T> {
-    Shown(value, T::fmt)
-}
-
-/// Is `Display` whatever `T` is, so that the compiler reports a wrong type once.
-#[allow(missing_debug_implementations)]
-pub struct Shown<'a, T: ?Sized>(&'a T, fn(&T, &mut fmt::Formatter<'_>) -> fmt::Result);
-
-impl<T: ?Sized> Display for Shown<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        (self.1)(self.0, f)
-    }
-}
 
 /// The key of `key = expression`.
 ///

@@ -30,8 +30,8 @@ impl Template {
         let behind = self.between.iter().chain([&self.last]);
         for (value, literal) in values.iter().zip(behind) {
             key = match literal.chars().next() {
-                Some(next) => key.value("value", format_args!("{value}"), next).literal(literal),
-                None => key.last_value("value", format_args!("{value}")),
+                Some(next) => key.value("value", value, next).literal(literal),
+                None => key.last_value("value", value),
             };
         }
         key.finish()

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use distlock::test_util::TestStore;
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use futures_util::FutureExt;
 use harness::eventually::soon;
@@ -78,4 +79,19 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
     let panic = std::panic::AssertUnwindSafe(closure).catch_unwind().await.unwrap_err();
     assert_eq!(panic.downcast_ref(), Some(&"in the closure"));
     store.is_freed("k").await;
+}
+
+#[tokio::test]
+async fn an_outage_does_not_hold_back_the_result() {
+    #[distributed_lock(key = "k", global, ttl = "10m", idempotent = "1h", lease = lease)]
+    async fn start(store: &TestStore, body: Body) -> Result<u32, LockError> {
+        drop(block(&lease, body));
+        store.fail(u32::MAX);
+        Ok(7)
+    }
+    let (store, body) = (TestStore::new(), Body::default());
+    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let returned = tokio::time::timeout(LONG, locks.scope(start(&store, body.clone()))).await;
+    body.finish();
+    assert!(matches!(returned, Ok(Ok(7))), "{returned:?}");
 }

@@ -1,4 +1,4 @@
-//! Programs as a user of the release `00f7c5b` writes them. They use only its API, and must never need a change.
+//! Programs as a user of the release `00f7c5b` writes them. They use only its API and `check_backend`, and must never need a change.
 
 #![allow(deprecated)]
 

@@ -23,6 +23,7 @@ on_stores!(
         a_nested_call_keeps_the_outer_locks,
         an_outer_call_returns_without_waiting,
         shutdown_waits_for_a_dropped_call,
+        a_dropped_call_takes_further_locks_during_shutdown,
     ]
 );
 
@@ -81,6 +82,32 @@ async fn shutdown_waits_for_a_dropped_call(store: &Fixture) {
     shutdown.await;
     assert!(!store.is_locked("k").await);
     assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
+}
+
+async fn a_dropped_call_takes_further_locks_during_shutdown(store: &Fixture) {
+    let (body, (sender, receiver)) = (Body::default(), oneshot::channel());
+    let book = pay("ledger", body.clone(), 7);
+    let work = body.clone().future(Ok::<_, ()>(())).then(async |_| Ok::<_, LockError>(sender.send(book.await)));
+    body.drop_midway(store.locks.lock("k").on_drop(OnDrop::Finish).run(work)).await;
+    assert!(store.locks.shutdown(LONG).now_or_never().is_none());
+    body.finish();
+    assert!(matches!(pay("new", body.clone(), 1).await, Err(LockError::ShuttingDown)));
+    assert_eq!(receiver.await.unwrap().unwrap(), 7);
+}
+
+#[tokio::test]
+async fn a_lost_outer_lock_is_not_taken_again() {
+    let (store, body, (sender, receiver)) = (TestStore::new(), Body::default(), oneshot::channel());
+    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let charge = body.clone().future(Ok::<_, ()>(()));
+    let inner = locks.lock("k").on_drop(OnDrop::Finish).run(async move {
+        store.lose("account");
+        charge.await.unwrap();
+        Ok::<_, LockError>(sender.send(under("account", async {}).await))
+    });
+    assert!(soon("the outer call", locks.scope(under("account", inner))).await.unwrap_err().is_lost());
+    body.finish();
+    assert!(receiver.await.unwrap().unwrap_err().is_lost());
 }
 
 #[tokio::test]

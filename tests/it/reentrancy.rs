@@ -123,3 +123,11 @@ async fn losing_an_added_key_stops_only_the_nested_call() {
     let nested = soon("the call", locks.scope(under("a", async |_| Ok(nested.await)))).await.unwrap();
     assert!(matches!(&nested, Err(LockError::Lost { key, .. }) if key == "b"), "{nested:?}");
 }
+
+#[tokio::test]
+async fn the_mode_of_the_call_with_all_keys_counts() {
+    let locks = LockManager::in_memory();
+    let innermost = locks.lock_all(["a", "b"]).run(async { Ok::<_, LockError>(7) });
+    let reader = locks.lock("a").mode(distlock::Mode::Read).run(innermost);
+    assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::frames;
 use crate::clock::Time;
 use crate::events::{CallContext, Listener, ShownKeys};
 use crate::key::{Key, Keys};
@@ -114,7 +115,9 @@ impl Engine {
 
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;
-        if self.is_closing.load(Ordering::SeqCst) { Err(LockError::ShuttingDown) } else { Ok(()) }
+        // A server that drains its requests doesn't wait for detached calls, and these may need further locks to finish.
+        let is_closed = self.is_closing.load(Ordering::SeqCst) && !frames::is_finishing(self.number);
+        if is_closed { Err(LockError::ShuttingDown) } else { Ok(()) }
     }
 
     /// Waits for some time.
@@ -167,6 +170,7 @@ impl Engine {
 
     pub(crate) async fn shutdown(&self, deadline: Duration) {
         self.is_closing.store(true, Ordering::SeqCst);
+        self.watchdog.begin_shutdown();
         self.changed.notify_waiters();
         let until = Time::now().saturating_add(deadline);
         self.wait_for(deadline, self.idle()).await;

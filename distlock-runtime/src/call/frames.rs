@@ -9,8 +9,6 @@ use std::pin::Pin;
 
 use tokio::task;
 
-use super::engine::Engine;
-use crate::key::Key;
 use crate::lease::{Lease, Retention};
 #[cfg(feature = "test-util")]
 use crate::store::LockMode;
@@ -18,6 +16,10 @@ use crate::store::LockMode;
 thread_local! {
     /// The functions that are being polled on this thread, from the outermost to the innermost.
     static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
+}
+
+tokio::task_local! {
+    static FINISHING: ();
 }
 
 #[derive(Clone)]
@@ -32,11 +34,7 @@ struct Frame {
 pub(super) struct Polling(());
 
 impl Polling {
-    pub(super) fn begin(engine: &Engine, lease: &Lease) -> Polling {
-        Polling::of(engine.number, lease)
-    }
-
-    fn of(engine: u64, lease: &Lease) -> Polling {
+    pub(super) fn begin(engine: u64, lease: &Lease) -> Polling {
         let frame = Frame { engine, lease: lease.clone(), task: task::try_id() };
         // While a thread ends, nothing is nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
@@ -62,30 +60,38 @@ impl HeldLocks {
         )
     }
 
-    /// Retains the locks that are still held, and forgets the others.
-    pub(super) fn retain(&mut self) -> Vec<Retention> {
-        let mut retentions = Vec::new();
-        self.0.retain(|frame| frame.lease.is_held() && frame.lease.retain().map(|one| retentions.push(one)).is_some());
-        retentions
+    pub(super) fn retain(&self) -> Vec<Retention> {
+        self.0.iter().filter(|frame| frame.lease.is_held()).filter_map(|frame| frame.lease.retain()).collect()
     }
 
     /// Keeps the locks from now until `work` ends. Calls in `work` can reenter them.
     pub(crate) fn lend_to<F: Future>(mut self, work: Pin<Box<F>>) -> impl Future<Output = F::Output> {
         // One value, so that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
+        // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.
+        self.0.retain(|frame| !frame.lease.has_ended());
         poll_fn(move |cx| {
-            let _polling: Vec<_> = self.0.iter().map(|frame| Polling::of(frame.engine, &frame.lease)).collect();
+            let _polling: Vec<_> = self.0.iter().map(|frame| Polling::begin(frame.engine, &frame.lease)).collect();
             let (work, _retentions) = &mut lent;
             work.as_mut().poll(cx)
         })
     }
 }
 
-/// The innermost lease of the calling task that has `key`.
-pub(super) fn holder(engine: &Engine, key: &Key) -> Option<Lease> {
-    let holds =
-        |frame: &&Frame| frame.engine == engine.number && frame.task == task::try_id() && frame.lease.has_key(key);
-    FRAMES.try_with(|frames| frames.borrow().iter().rfind(holds).map(|frame| frame.lease.clone())).ok().flatten()
+/// The innermost lease of the calling task that belongs to this engine and `is_wanted`.
+pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
+    let matches = |frame: &&Frame| frame.engine == engine && frame.task == task::try_id() && is_wanted(&frame.lease);
+    FRAMES.try_with(|frames| frames.borrow().iter().rfind(matches).map(|frame| frame.lease.clone())).ok().flatten()
+}
+
+/// Polls a function with `on_drop = finish`.
+pub(crate) fn poll_finishing<T>(poll: impl FnOnce() -> T) -> T {
+    FINISHING.sync_scope((), poll)
+}
+
+/// Whether the caller is such a function, and still holds a lock of this engine.
+pub(super) fn is_finishing(engine: u64) -> bool {
+    FINISHING.try_with(|()| ()).is_ok() && find(engine, Lease::is_held).is_some()
 }
 
 /// The locks that the calling task holds, each once, from the outermost to the innermost.

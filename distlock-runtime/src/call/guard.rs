@@ -196,12 +196,25 @@ impl LockGuard {
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
         self.lease.check().map_err(|reason| self.lost(reason))?;
         if let Some(result) = self.result.take() {
-            self.call.engine.watchdog.save_while_held(&self.lease, result).await;
+            self.save_while_held(result).await;
         }
         self.lease.check().map_err(NotReleased::Lost)?;
         match &mut self.added {
             Some(added) if added.lease.seal() => added.release_in_store(how).await,
             _ => Ok(()),
+        }
+    }
+
+    async fn save_while_held(&self, result: Arc<CallResult>) {
+        let engine = &self.call.engine;
+        let saving = engine.watchdog.save_while_held(&self.lease, result.clone());
+        if self.lease.is_nested() {
+            return saving.await;
+        }
+        // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
+        let _ = engine.until(Time::now().saturating_add(self.lease.request().terms.command_timeout), saving).await;
+        if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
+            front.queue().publish(result.text.clone());
         }
     }
 

@@ -22,6 +22,8 @@ pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
     /// Each of these keys, with the innermost lease that has it.
     held: Vec<(&'a Key, Lease)>,
+    /// The innermost lease that has all keys of the call. If there is one, its mode counts.
+    covering: Option<Lease>,
     locks: Vec<NestedLock>,
     started: Time,
     until: Time,
@@ -29,11 +31,16 @@ pub(super) struct NestedCall<'a> {
 
 impl<'a> NestedCall<'a> {
     pub(super) fn of(engine: &Engine, request: &'a Arc<Request>) -> Option<NestedCall<'a>> {
-        let held: Vec<_> = request.keys.iter().filter_map(|key| Some((key, frames::holder(engine, key)?))).collect();
+        let held: Vec<_> = request
+            .keys
+            .iter()
+            .filter_map(|key| Some((key, frames::find(engine.number, |lease| lease.has_key(key))?)))
+            .collect();
         (!held.is_empty()).then(|| {
             let started = Time::now();
             let until = started.saturating_add(request.terms.patience_with_others());
-            NestedCall { request, held, locks: Vec::new(), started, until }
+            let covering = frames::find(engine.number, |lease| request.keys.iter().all(|key| lease.has_key(key)));
+            NestedCall { request, held, covering, locks: Vec::new(), started, until }
         })
     }
 
@@ -44,7 +51,9 @@ impl<'a> NestedCall<'a> {
     }
 
     fn check(&self) -> Result<(), LockError> {
-        self.held.iter().try_for_each(|(key, outer)| check_reentry(key, outer, self.request))
+        self.held
+            .iter()
+            .try_for_each(|(key, outer)| check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request))
     }
 
     /// Waits until no other nested call of the same function uses the keys.
@@ -79,7 +88,7 @@ impl<'a> NestedCall<'a> {
     ///
     /// This isn't a new call for the lock manager, so it goes on while that shuts down.
     pub(super) async fn enter(self, engine: Arc<Engine>, added: Option<LockGuard>) -> Result<LockGuard, NoLock> {
-        let NestedCall { request, held, locks, started, until } = self;
+        let NestedCall { request, held, locks, started, until, .. } = self;
         let lease = Lease::nested(request.clone(), outer_leases(held, added.as_ref()));
         // While this waited, an outer function may have ended or lost its lock.
         lease.ensure_held()?;

@@ -35,16 +35,17 @@ impl Releases {
         let (store, acquisition) = (&*self.shared.store, leftover.acquisition.clone());
         let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
         let subject = acquisition.reporter();
+        let is_shutting_down = self.shared.lock().is_shutting_down;
         let was_held = match save(store, &acquisition, leftover.is_late()).await {
             Ok(is_saved) => is_saved,
-            Err(failed) if failed.is_refusal && leftover.is_refused_for_a_ttl(Time::now()) => {
+            Err(failed) if failed.is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now())) => {
                 give_up(store, &acquisition, &failed.error).await;
                 true
             }
             Err(failed) => {
                 subject.saving_failed(&failed.error);
                 if self.settle(Err(&failed.error)) {
-                    subject.not_saved("the store didn't answer in time; the next call runs the function again");
+                    subject.not_saved("the store didn't accept it in time; the next call runs the function again");
                 }
                 return ControlFlow::Break(());
             }

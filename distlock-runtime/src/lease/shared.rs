@@ -24,6 +24,7 @@ pub(super) struct State {
     wakes_at: Time,
     /// How many leftovers are being released.
     pub(super) releasing: usize,
+    pub(super) is_shutting_down: bool,
     pub(super) ending: bool,
 }
 

@@ -187,6 +187,11 @@ impl Watchdog {
         }
     }
 
+    /// From now on, a refused result is given up at once: the process may not live for another ttl.
+    pub(crate) fn begin_shutdown(&self) {
+        self.shared.lock().is_shutting_down = true;
+    }
+
     /// Ends all leases, and returns them.
     pub(crate) fn lose_all(&self, reason: LostReason) -> Vec<Lease> {
         let held = self.shared.lock().schedule.take_all();

@@ -99,15 +99,14 @@ impl DetachableRequest<IdempotentRequest> {
 }
 
 impl<R> DetachableRequest<R> {
-    fn run_by<F, C>(self, future: F, run: fn(R, Marked<F>) -> C) -> impl Future<Output = C::Output>
+    fn run_by<F, C>(self, future: F, run: fn(R, Either<F, Marked<F>>) -> C) -> impl Future<Output = C::Output>
     where
         C: Future + Send + 'static,
     {
-        let (started, start) = Started::pair();
-        let call = run(self.request, start.mark(future));
-        match self.on_drop {
-            OnDrop::Cancel => Either::Left(call),
-            OnDrop::Finish => Either::Right(finish_on_drop(started, call)),
+        if self.on_drop == OnDrop::Cancel {
+            return Either::Left(run(self.request, Either::Left(future)));
         }
+        let (started, start) = Started::pair();
+        Either::Right(finish_on_drop(started, run(self.request, Either::Right(start.mark(future)))))
     }
 }

@@ -25,9 +25,10 @@ impl Judge {
     /// A function is about to take a step.
     pub(super) fn step(&mut self, lease: &Lease, link: &Link) {
         self.note(format!("step under {}", lease.token()));
-        for key in lease.keys() {
+        for key in lease.request().keys.iter() {
+            let (root, key) = (lease.root_of(key), key.as_str());
             let holders = link.server.step(|store| store.holders(key));
-            if !holders.iter().any(|holder| lease.acquisition().has_token(holder)) {
+            if !holders.iter().any(|holder| root.acquisition().has_token(holder)) {
                 self.found(&format!("{} works on `{key}`, which the store has given to {holders:?}", lease.token()));
             }
             let is_saved = |key| {

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Process;
+use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Save, Store, StoreError, Unsupported, WaitEvent,
 };
@@ -204,6 +205,12 @@ impl Store for Link {
                 tokio::time::sleep(Duration::from_millis(fastrand::u64(1..300))).await;
             }
         }))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        let request = move |server: &Server| server.step(|store| now(store.fencing_token(owned.get())));
+        Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

@@ -4,11 +4,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use tokio::sync::mpsc;
+
 use super::judge::Judge;
 use super::link::{Flaw, Link, Server};
 use super::{Process, here, run};
 use crate::call::innermost;
-use crate::{LockError, LockManager, LockRequest, Mode, Release};
+use crate::store::Boxed;
+use crate::{LockError, LockManager, LockRequest, Mode, OnDrop, Release};
 
 /// How wrong a clock may be. The drift of a lease allows for one hundredth between two clocks.
 const SKEW: f64 = 0.004;
@@ -26,6 +29,8 @@ struct Outcome {
 struct World {
     link: Link,
     judge: Arc<Mutex<Judge>>,
+    /// Closes when the last function of a process has ended.
+    _working: Option<mpsc::Sender<()>>,
 }
 
 impl World {
@@ -56,21 +61,22 @@ fn any_request(locks: &LockManager) -> LockRequest {
 }
 
 /// Makes a call. Some are idempotent, and are made again when their result has ended.
-async fn run_under(request: LockRequest, work: impl Future<Output = Result<(), LockError>>) -> Result<(), LockError> {
+fn run_under(request: LockRequest, world: World, nested: Option<LockRequest>) -> Boxed<'static, Result<(), LockError>> {
+    let on_drop = [OnDrop::Cancel, OnDrop::Cancel, OnDrop::Finish][fastrand::usize(..3)];
     if fastrand::u8(..3) > 0 {
-        return request.run(work).await;
+        return Box::pin(request.on_drop(on_drop).run(work(world, nested)));
     }
-    request.idempotent(Duration::from_secs(fastrand::u64(1..10))).run(work).await
+    Box::pin(request.idempotent(Duration::from_secs(fastrand::u64(1..10))).on_drop(on_drop).run(work(world, nested)))
 }
 
 /// A function that works for a while, and may call another one under the same lock.
-async fn work(world: &World, nested: Option<LockRequest>) -> Result<(), LockError> {
+async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError> {
     for _ in 0..fastrand::u32(1..15) {
         world.judge().step(&innermost().unwrap(), &world.link);
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..100))).await;
     }
     match nested {
-        Some(nested) => Box::pin(run_under(nested, work(world, None))).await,
+        Some(nested) => run_under(nested, world, None).await,
         None => Ok(()),
     }
 }
@@ -78,7 +84,7 @@ async fn work(world: &World, nested: Option<LockRequest>) -> Result<(), LockErro
 async fn call(world: World, locks: LockManager) {
     tokio::time::sleep(Duration::from_millis(fastrand::u64(..3_000))).await;
     let nested = (fastrand::u8(..4) == 0).then(|| any_request(&locks));
-    let call = run_under(any_request(&locks), work(&world, nested));
+    let call = run_under(any_request(&locks), world.clone(), nested);
     // Some callers give up by themselves.
     let patience = if fastrand::u8(..4) == 0 { fastrand::u64(..3_000) } else { 60_000 };
     let outcome = match tokio::time::timeout(Duration::from_millis(patience), call).await {
@@ -90,6 +96,8 @@ async fn call(world: World, locks: LockManager) {
 }
 
 async fn process(world: World) {
+    let (working, mut all_ended) = mpsc::channel(1);
+    let world = World { _working: Some(working), ..world };
     let owner = format!("process {}", here().name);
     let locks = LockManager::builder().store(world.link.clone()).owner(owner).build().await.unwrap();
     let calls: Vec<_> = (0..5).map(|_| here().spawn(call(world.clone(), locks.clone()))).collect();
@@ -100,6 +108,9 @@ async fn process(world: World) {
     for call in calls {
         drop(call.await);
     }
+    // Dropped calls may still be finishing.
+    drop(world);
+    all_ended.recv().await;
 }
 
 /// Returns whether a process has crashed. It may have left its locks, until they expire.
@@ -125,7 +136,8 @@ async fn disturb(server: Arc<Server>, processes: Vec<Arc<Process>>) -> bool {
 fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(seed, || async {
         let server = Server::new(Process::new(9, SKEW));
-        let world = World { link: Link { server, lost: 0.03, late: 0.08, flaw }, judge: Arc::default() };
+        let world =
+            World { link: Link { server, lost: 0.03, late: 0.08, flaw }, judge: Arc::default(), _working: None };
         let processes: Vec<_> = (0..3).map(|name| Process::new(name, SKEW)).collect();
         let all: Vec<_> = processes.iter().map(|one| one.spawn(process(world.clone()))).collect();
         let disturber = tokio::spawn(disturb(world.link.server.clone(), processes));

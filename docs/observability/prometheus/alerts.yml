@@ -23,6 +23,19 @@ groups:
             the lock, after a restart, an eviction or a failover, or somebody deleted it. `expired`: no renewal came through in
             time, since the server did not answer or the process stood still. What the body had begun needs a look.
 
+      - alert: DistlockResultUnsaved
+        expr: |
+          sum by (job, function) (
+              (increase(distlock_results_unsaved_total[10m]) > 0)
+            or
+              (distlock_results_unsaved_total unless distlock_results_unsaved_total offset 10m)
+          ) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.function }} couldn't save a result"
+          description: Retries get an error, or repeat the work. The log has the key and the cause.
+
       - alert: DistlockHeldTooLong
         expr: |
           sum by (job, function) (

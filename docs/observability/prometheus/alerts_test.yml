@@ -196,3 +196,18 @@ tests:
               description: >-
                 It is left to expire, and whoever wants that key waits for the rest of the time to live. The server did not answer for
                 long, or the process was ended before it did.
+
+  - name: an unsaved result fires for ten minutes
+    interval: 1m
+    input_series:
+      - series: distlock_results_unsaved_total{job="shop", function="pay", kind="exclusive"}
+        values: _x5 1x30
+    alert_rule_test:
+      - { eval_time: 20m, alertname: DistlockResultUnsaved }
+      - eval_time: 5m
+        alertname: DistlockResultUnsaved
+        exp_alerts:
+          - exp_labels: { severity: page, job: shop, function: pay }
+            exp_annotations:
+              summary: pay couldn't save a result
+              description: Retries get an error, or repeat the work. The log has the key and the cause.

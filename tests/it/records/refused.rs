@@ -52,6 +52,14 @@ mod postgres {
     }
 
     #[tokio::test]
+    async fn a_shutdown_saves_the_tombstone_at_once() {
+        let (_database, locks, other) = refusing().await;
+        locks.lock("k").idempotent(FOR_EVER).run(async { Ok::<_, LockError>("first".to_owned()) }).await.unwrap();
+        locks.shutdown(LONG).await;
+        assert!(crate::records::stored(&other, "k").await["error"].is_string());
+    }
+
+    #[tokio::test]
     async fn a_fix_within_the_ttl_saves_the_result() {
         let ((database, locks, other), key) = (refusing().await, "refused:fixed");
         listen();

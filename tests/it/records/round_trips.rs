@@ -96,6 +96,20 @@ async fn the_variant_of_a_result_counts_unless_it_is_a_cow() {
     assert!(replays(&locks, serde_json::json!({"a": [1, -1, 1.0, null], "b": null})).await);
 }
 
+#[tokio::test]
+async fn a_nonce_is_not_a_change() {
+    #[derive(Clone, Debug, PartialEq, Deserialize)]
+    struct Sealed {
+        cents: u8,
+    }
+    impl Serialize for Sealed {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serializer.collect_map([("cents", self.cents.into()), ("nonce", fastrand::u64(..))])
+        }
+    }
+    assert!(replays(&LockManager::in_memory(), Sealed { cents: 7 }).await);
+}
+
 #[cfg(feature = "postgres")]
 mod postgres {
     use super::*;

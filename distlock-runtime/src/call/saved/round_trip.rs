@@ -23,10 +23,12 @@ impl ResultType {
     pub(super) fn check<T: Serialize>(self, value: &T, json: &str) -> Result<(), String> {
         let replayed = (self.read_back)(json).map_err(|why| format!("it can't be read back from JSON: {why}"))?;
         // A transaction may save another type than the function returns, such as a `&str` for a `String`.
-        if (self.name)() == type_name::<T>() && replayed != exact_form(value)? {
-            return Err(CHANGES.to_owned());
+        if (self.name)() != type_name::<T>() || replayed == exact_form(value)? {
+            return Ok(());
         }
-        Ok(())
+        // A `Serialize` with a nonce or the current time differs each time, so a difference proves nothing.
+        let is_deterministic = (self.read_back)(json)? == replayed;
+        if is_deterministic { Err(CHANGES.to_owned()) } else { Ok(()) }
     }
 }
 
