@@ -13,7 +13,7 @@ mod fencing;
 mod frames;
 mod blocking;
 mod guard;
-mod background;
+mod release;
 mod engine;
 
 pub(crate) use self::acquire::acquire_guard;

@@ -5,13 +5,12 @@ use std::{fmt, mem};
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
-use super::background::release_in_background;
 use super::engine::{Engine, Entered};
+use super::release::{NotReleased, release_in_background, report};
 use crate::clock::Time;
-use crate::lease::{LOCK_WAS_LOST, Lease, Outcome, Progress, release};
+use crate::lease::{LOCK_WAS_LOST, Lease, Progress, release};
 use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult};
-use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
 
 /// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any thread and outside of a runtime.
@@ -47,36 +46,6 @@ pub struct LockGuard {
     nested_locks: Vec<NestedLock>,
     /// The locks that a nested call has acquired on top of those of the outer calls.
     added: Option<Box<LockGuard>>,
-}
-
-/// Why a lock wasn't released by its holder.
-pub(super) enum NotReleased {
-    Lost(LostReason),
-    Failed(StoreError),
-}
-
-impl NotReleased {
-    pub(super) fn lost(self) -> Option<LostReason> {
-        if let NotReleased::Lost(reason) = self { Some(reason) } else { None }
-    }
-}
-
-/// Reports what came of a release. If a request for the lock may still be on its way, the watchdog releases the lock again later.
-pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, StoreError>) -> Result<(), NotReleased> {
-    let acquisition = lease.acquisition();
-    let Outcome { released, lost_key, .. } = answer.map_err(|error| {
-        acquisition.reporter().release_failed(&error);
-        NotReleased::Failed(error)
-    })?;
-    acquisition.reporter().released(released);
-    if !released.settled {
-        engine.watchdog.release_again(acquisition.clone());
-    }
-    if released.held {
-        return Ok(());
-    }
-    lease.was_gone(lost_key);
-    Err(NotReleased::Lost(LostReason::Gone))
 }
 
 /// Keeps other nested calls of the same function waiting, until it's dropped.

@@ -25,6 +25,7 @@ mod login;
 mod socket;
 mod replies;
 mod native;
+mod capabilities;
 mod command;
 mod address;
 mod errors;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use redis::Value;
 use tracing::{debug, warn};
 
+use super::capabilities::older_than;
 use super::command::Command;
 use super::connection::Connection;
 
@@ -106,12 +107,6 @@ fn findings(info: &str) -> Vec<(ServerCheck, String)> {
         findings.push((ServerCheck::Persistence, text.to_owned()));
     }
     findings
-}
-
-pub(super) fn older_than(version: &str, limit: (u32, u32)) -> bool {
-    let mut parts = version.split('.').map_while(|part| part.parse::<u32>().ok());
-    let version = parts.next().map(|major| (major, parts.next().unwrap_or(0)));
-    version.is_some_and(|version| version < limit)
 }
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ use redis::{AsyncConnectionConfig, Client, ConnectionAddr, PushInfo, PushKind, R
 use tokio::net::UnixStream;
 use tokio::net::{TcpStream, lookup_host};
 
+use super::capabilities::Capabilities;
 use super::command::Command;
 use super::errors::with_hint_at_start;
 use super::login::log_in;
-use super::native::Capabilities;
 use super::socket::Socket;
 
 /// An open connection.
@@ -41,8 +41,11 @@ pub(super) async fn open(client: &Client) -> Result<Link, RedisError> {
     let broken = Arc::new(AtomicBool::new(false));
     let transport = connect(client, &broken).await.map_err(|error| with_hint_at_start(error, client))?;
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };
-    if client.get_connection_info().redis_settings().protocol().supports_resp3() {
-        link.capabilities = Capabilities::ask(&link).await;
+    // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it: a proxy may close the connection instead.
+    if client.get_connection_info().redis_settings().protocol().supports_resp3()
+        && let Ok(hello) = link.send(&Command::new("HELLO"), Duration::MAX).await
+    {
+        link.capabilities = Capabilities::of(&hello);
     }
     Ok(link)
 }

@@ -1,12 +1,44 @@
+//! What comes of a release, and `release = background`.
+
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
-use super::engine::Entered;
-use super::guard::{NotReleased, report};
-use crate::lease::{Lease, Parked, release};
-use crate::task;
+use super::engine::{Engine, Entered};
+use crate::lease::{Lease, Outcome, Parked, release};
+use crate::store::StoreError;
+use crate::{LostReason, task};
+
+/// Why a lock wasn't released by its holder.
+pub(super) enum NotReleased {
+    Lost(LostReason),
+    Failed(StoreError),
+}
+
+impl NotReleased {
+    pub(super) fn lost(self) -> Option<LostReason> {
+        if let NotReleased::Lost(reason) = self { Some(reason) } else { None }
+    }
+}
+
+/// Reports what came of a release. If a request for the lock may still be on its way, the watchdog releases the lock again later.
+pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, StoreError>) -> Result<(), NotReleased> {
+    let acquisition = lease.acquisition();
+    let Outcome { released, lost_key, .. } = answer.map_err(|error| {
+        acquisition.reporter().release_failed(&error);
+        NotReleased::Failed(error)
+    })?;
+    acquisition.reporter().released(released);
+    if !released.settled {
+        engine.watchdog.release_again(acquisition.clone());
+    }
+    if released.held {
+        return Ok(());
+    }
+    lease.was_gone(lost_key);
+    Err(NotReleased::Lost(LostReason::Gone))
+}
 
 /// Releases the locks of a call that has ended, and returns as soon as the request is on its way. The rest goes on in a task.
 ///
