@@ -6,6 +6,7 @@ mod outcome;
 mod saved;
 mod replay;
 mod acquire;
+mod wait_all;
 mod wait;
 mod claim;
 mod nested;

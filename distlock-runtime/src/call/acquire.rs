@@ -8,7 +8,7 @@ use super::claim::{Claim, NoLock};
 use super::engine::{Engine, Entered};
 use super::guard::LockGuard;
 use super::nested::NestedCall;
-use super::wait;
+use super::{wait, wait_all};
 use crate::clock::Time;
 use crate::events::Search;
 use crate::request::{Acquisition, Request};
@@ -91,7 +91,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         }
     }
     let found = match request.terms.wait {
-        None => ask_again_and_again(call, acquisition).await,
+        None => acquire_with_retries(call, acquisition).await,
         Some(wait) if request.keys.len() == 1 && request.result_key().is_none() => {
             wait::wait_for_one(call, acquisition, wait).await
         }
@@ -108,7 +108,7 @@ async fn wait_for_lock(call: Entered, acquisition: &Acquisition, wait: Duration)
         if request.keys.len() == 1 {
             wait::wait_for_one(call, acquisition, wait).await
         } else {
-            wait::wait_for_all(call, acquisition, wait).await
+            wait_all::wait_for_all(call, acquisition, wait).await
         }
     });
     if request.result_key().is_none() {
@@ -138,7 +138,7 @@ async fn look_for_result(engine: &Engine, request: &Request) -> Result<(), NoLoc
 }
 
 /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is of no use.
-async fn ask_again_and_again(call: Entered, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
+async fn acquire_with_retries(call: Entered, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
     let request = &acquisition.request;
     let started = Time::now();
     let mut claim = Claim::new(call.engine.clone(), acquisition.clone());

@@ -1,4 +1,24 @@
 //! Calls that wait for a lock: in the queue of this process, and from its front on in the store's queue.
+//!
+//! ```text
+//! LocalWaiter ──▶ AtFront ─┬─ the predecessor left its lock (Parked) ─────────────────────┐
+//!                          ├─ a new local queue: one plain attempt (Claim) ── granted ────┤
+//!                          │                            │ refused                         ▼
+//!                          └─ else, or with the ──▶ StoreWait ─────────────── granted ─▶ LockGuard
+//!                             predecessor's place       │ the store has no queue          ▲
+//!                                                    polling (Claim) ──────── granted ────┘
+//! ```
+//!
+//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front, a waiter goes on without the `Front`.
+//!
+//! | State | Owns | When it is dropped |
+//! |---|---|---|
+//! | `LocalWaiter` | a place in the local queue | the place is removed |
+//! | `AtFront` | the `Front`, and the `StoreWait` | the next local waiter inherits both |
+//! | `Claim` | a request that may have set the lock | the watchdog releases the lock |
+//! | `StoreWait` | a place in the store's queue | the watchdog gives the place up |
+//! | `Parked` | a lock or a place between two callers | the watchdog releases it, as it does after a second |
+//! | `LockGuard` | the lock, and the `Front` if the lock is exclusive | the lock is handed over or released |
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +36,7 @@ use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, LocalQueue, Loca
 use crate::request::{Acquisition, Request};
 
 /// A wait isn't shorter than this once the store is asked, so that a free lock is found in any case.
-const SHORTEST_WAIT: Duration = Duration::from_millis(100);
+pub(super) const SHORTEST_WAIT: Duration = Duration::from_millis(100);
 
 /// How often the caller at the front shows the others that somebody polls it.
 const BEAT: Duration = Duration::from_millis(500);
@@ -46,7 +66,7 @@ pub(super) async fn wait_for_one(
     let queue = waiter.queue().clone();
     let front = match waiter.front_at_once(request.terms.mode) {
         Ok(front) => Some(front),
-        // The long ways are in boxes, so that a call that gets its lock at once needs no room for them.
+        // Box the slow paths to keep the future small.
         Err(waiter) => match Box::pin(reach_front(&engine, request, waiter, until)).await? {
             Reached::Front(front) => Some(front),
             Reached::Result(result) => return Err(NoLock::Done(result)),
@@ -191,7 +211,7 @@ fn take_over(engine: &Engine, request: &Arc<Request>, passed: PassedLock) -> Opt
 /// first of them.
 ///
 /// A refusal that is returned means that the call has to wait.
-async fn try_first(
+pub(super) async fn try_first(
     engine: &Arc<Engine>,
     acquisition: &Acquisition,
     (started, until): (Time, Time),
@@ -335,63 +355,4 @@ fn hold(call: Entered, lease: Lease, front: Option<Front>, hand_overs: HandOvers
         front.queue().held_by(&lease);
     }
     LockGuard::new(call, lease).at_front(front, hand_overs)
-}
-
-/// Waits for several locks: for one after the other, in the order that is the same for everybody. So no two callers wait for each other.
-pub(super) async fn wait_for_all(
-    call: Entered,
-    acquisition: &Acquisition,
-    wait: Duration,
-) -> Result<LockGuard, NoLock> {
-    let (engine, request, started) = (call.engine.clone(), &acquisition.request, Time::now());
-    let until = started.saturating_add(request.terms.patience(wait));
-    if let Ok(lease) = try_first(&engine, acquisition, (started, until)).await? {
-        return Ok(LockGuard::new(call, lease));
-    }
-    loop {
-        let mut parts = Vec::with_capacity(request.keys.len());
-        for key in request.keys.iter() {
-            // If no time is left, a lock that is free is still acquired.
-            let left = until.saturating_since(Time::now()).max(Duration::from_millis(1));
-            let part = Acquisition::new(Arc::new(request.for_key(key)));
-            let part = Box::pin(wait_for_one(engine.clone().enter()?, &part, left)).await?.not_passed_on();
-            // If nobody polls this call any more, its locks are free a ttl later.
-            engine.watchdog.renew_until(part.lease(), until);
-            parts.push(part);
-        }
-        if let Some(lease) = acquire_together(&engine, request, &parts, (started, until)).await? {
-            parts.into_iter().for_each(LockGuard::merge);
-            return Ok(LockGuard::new(call, lease));
-        }
-    }
-}
-
-/// Asks once more for locks that are held, for all of them at once. So they get one lease, which counts from now, and one fencing token.
-///
-/// Nothing if somebody else has got one of them meanwhile. That happens if a server fails just now.
-async fn acquire_together(
-    engine: &Arc<Engine>,
-    request: &Arc<Request>,
-    parts: &[LockGuard],
-    (started, until): (Time, Time),
-) -> Result<Option<Lease>, NoLock> {
-    let acquisition = Acquisition::of_parts(request.clone(), parts.iter().map(|part| part.lease().acquisition()));
-    let mut claim = Claim::new(engine.clone(), acquisition.clone());
-    loop {
-        let bound = until.max(Time::now().saturating_add(SHORTEST_WAIT));
-        let refused = match engine.until_or_closed(bound, claim.ask(None)).await? {
-            Some(Ok(lease)) => return Ok(Some(lease)),
-            Some(Err(refused)) => refused,
-            None => Refused::out_of_time(),
-        };
-        let last = refused.is_permanent() || Time::now() >= until;
-        refused.report(&acquisition, last);
-        if last {
-            return Err(refused.into_no_lock(request, started));
-        }
-        if let Refused::Held(_) = refused {
-            return Ok(None);
-        }
-        engine.pause(AGAIN).await?;
-    }
 }
