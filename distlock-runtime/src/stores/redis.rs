@@ -3,35 +3,10 @@
 //! `redis/README.md` has a map of the files, and says what Redis contains.
 
 mod urls;
-mod store;
-mod in_doubt;
-mod part;
-mod cluster;
-mod redlock;
-mod server;
-mod replicas;
-mod acquire;
-mod renew;
-mod pool;
-mod connector;
-mod checks;
-mod eval;
-mod connection;
-mod ack_batch;
-mod sentinel;
-mod client;
-mod link;
-mod login;
-mod socket;
-mod replies;
-mod native;
-mod capabilities;
-mod command;
-mod address;
-mod errors;
-mod scripts;
-mod value;
-mod identity;
+mod topology;
+mod operations;
+mod transport;
+mod protocol;
 #[cfg(test)]
 mod tests;
 
@@ -40,14 +15,14 @@ use std::time::Duration;
 
 use redis::Client;
 
-use self::checks::Checks;
-pub use self::checks::ServerCheck;
-use self::cluster::Cluster;
-use self::connector::{Setup, Target};
-use self::identity::Identity;
-use self::redlock::Redlock;
-use self::server::Server;
-use self::store::RedisStore;
+use self::protocol::identity::Identity;
+use self::topology::cluster::Cluster;
+use self::topology::redlock::Redlock;
+use self::topology::server::Server;
+use self::topology::store::RedisStore;
+use self::transport::checks::Checks;
+pub use self::transport::checks::ServerCheck;
+use self::transport::connector::{Setup, Target};
 use self::urls::redlock as several;
 use crate::LockError;
 use crate::error::invalid;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use redis::IntoConnectionInfo;
 
 use self::parts::Parts;
-use super::client::settled;
-use super::connector::Target;
+use super::transport::client::settled;
+use super::transport::connector::Target;
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;

@@ -4,10 +4,10 @@ use super::parts::{self, Parts};
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
-use crate::stores::redis::address::Address;
-use crate::stores::redis::client::settled;
-use crate::stores::redis::cluster::Access;
-use crate::stores::redis::connector::Setup;
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::topology::cluster::Access;
+use crate::stores::redis::transport::client::settled;
+use crate::stores::redis::transport::connector::Setup;
 
 const FORM: &str = "`redis-cluster://[user:password@]host[:port],..`";
 

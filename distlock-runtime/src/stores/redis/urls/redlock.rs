@@ -7,8 +7,8 @@ use super::target;
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
-use crate::stores::redis::connector::Target;
-use crate::stores::redis::redlock::MOST_SERVERS;
+use crate::stores::redis::topology::redlock::MOST_SERVERS;
+use crate::stores::redis::transport::connector::Target;
 
 const SCHEME: &str = "redlock://";
 const FORM: &str = "`redlock://[user:password@]h1[:port],h2[:port],h3[:port][/db][?..]`";

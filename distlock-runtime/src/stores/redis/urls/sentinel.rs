@@ -6,8 +6,8 @@ use super::parts::{self, Parts};
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
-use crate::stores::redis::client::settled;
-use crate::stores::redis::sentinel::Service;
+use crate::stores::redis::transport::client::settled;
+use crate::stores::redis::transport::sentinel::Service;
 
 const FORM: &str = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
 

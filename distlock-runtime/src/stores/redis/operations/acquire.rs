@@ -1,0 +1,156 @@
+//! The requests that acquire locks, and what a server answers.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use redis::Value as Answer;
+
+use super::eval::too_few;
+use crate::FencingToken;
+use crate::clock::Time;
+use crate::store::{Grant, Lock, Refusal, StoreError};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::is_wrong_type;
+use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
+use crate::stores::redis::protocol::value::{Name, Value, owner};
+use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
+use crate::stores::waiting::Reply;
+
+/// How to ask for locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ask {
+    /// No earlier request with these tokens is in doubt.
+    First,
+    /// An earlier request may have set the locks.
+    Again,
+    /// With a place in the lock's queue.
+    Wait,
+}
+
+impl Connection {
+    /// Acquires all locks, or none.
+    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        let may_set = ask == Ask::First || ask == Ask::Again && !self.link.capabilities.has_scripts;
+        match locks {
+            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => self.set(lock).await,
+            [lock] => Box::pin(self.acquire_by_script(lock, ask)).await,
+            _ => Box::pin(self.acquire_all(locks)).await,
+        }
+    }
+
+    /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
+    async fn set(&self, lock: &Lock<'_>) -> Result<Reply, StoreError> {
+        let name = self.endpoint.name(lock.key);
+        let set = Command::new("SET").name(&name, "").value(lock).arg("NX").arg("PX").number(millis(lock.ttl));
+        match self.send(&set, lock.timeout).await {
+            Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
+            Ok(Answer::Nil) if lock.next_try == Some(Duration::ZERO) => {
+                Ok(Reply::Refused { refusal: Refusal::by("another caller", Duration::ZERO), is_first: false })
+            }
+            // The future is in a box, so that only a refused request has to make room for it.
+            Ok(Answer::Nil) => Box::pin(self.ask_who_holds(&name, lock)).await,
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+
+    /// Asks who holds a lock that was refused. The holder may change between the two requests. Then the answer is old, which does no
+    /// harm: it is for people, and for the pause before the next try.
+    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply, StoreError> {
+        let begin = Time::now();
+        // The value of another program may be megabytes long.
+        let holder = Command::new("GETRANGE").name(name, "").number(0).number(399);
+        let questions = [holder, Command::new("PTTL").name(name, "")];
+        // The SET was refused, so a failure of these commands leaves nothing to undo.
+        let answers = self.send_all(&questions, lock.timeout).await;
+        let answers = answers.map_err(|error| self.explain(error).nothing_done())?;
+        if answers.first().is_some_and(|value| value.as_ref().is_err_and(is_wrong_type)) {
+            // Others may share the lock, and all their leases may have ended.
+            return self.acquire_by_script(&since(begin, lock), Ask::Again).await;
+        }
+        let answers: Result<Vec<_>, _> = answers.into_iter().collect();
+        match answers.map_err(|error| self.explain(error).nothing_done())?.as_slice() {
+            [found, remaining] => {
+                let found = self.text(found)?;
+                if Value(lock).is_found_in(&found) {
+                    // An earlier request has set it. Its lease has to start again.
+                    let lock = since(begin, lock);
+                    if self.link.capabilities.has_scripts {
+                        return self.acquire_by_script(&lock, Ask::Again).await;
+                    }
+                    if self.renew_without_scripts(&[lock], Time::now()).await.pop().unwrap_or_else(too_few)? == 1 {
+                        return Ok(Reply::Granted(Grant::default()));
+                    }
+                }
+                self.refused(&found, remaining, 0, false)
+            }
+            other => Err(self.unexpected(&Answer::Array(other.to_vec()))),
+        }
+    }
+
+    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Result<Reply, StoreError> {
+        let script = match ask {
+            Ask::Wait => &WAIT,
+            Ask::First | Ask::Again if lock.mode.is_shared() => &SHARE,
+            Ask::First | Ask::Again => &ACQUIRE,
+        };
+        let answer = self.ask(script, lock).await?;
+        self.reply(&answer, lock.fenced)
+    }
+
+    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
+        let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
+        let names = self.names(locks);
+        let command = |eval: Eval<'_>| acquire_all(eval, &names, first, locks, &self.endpoint.identity);
+        let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
+        self.reply(&answer, first.fenced)
+    }
+
+    /// Reads what a script answers that acquires locks.
+    fn reply(&self, answer: &Answer, fenced: bool) -> Result<Reply, StoreError> {
+        let parts = if let Answer::Array(parts) = answer { parts.as_slice() } else { &[] };
+        match parts {
+            [Answer::Int(1), token, Answer::Int(others)] => {
+                let fencing_token = if fenced { Some(self.fencing_token(token)?) } else { None };
+                Ok(Reply::Granted(Grant { fencing_token, contended: *others > 0 }))
+            }
+            [Answer::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
+            [Answer::Int(0), holder, remaining, Answer::Int(index), Answer::Int(first)] => {
+                let index = usize::try_from(*index).unwrap_or_default();
+                self.refused(&self.text(holder)?, remaining, index, *first == 1)
+            }
+            _ => Err(self.unexpected(answer)),
+        }
+    }
+
+    fn fencing_token(&self, answer: &Answer) -> Result<FencingToken, StoreError> {
+        let token = self.text(answer)?.parse().ok().and_then(FencingToken::new);
+        token.ok_or_else(|| self.unexpected(answer))
+    }
+
+    /// Somebody else holds the lock at this place, or it is no lock.
+    fn refused(&self, holder: &str, remaining: &Answer, index: usize, is_first: bool) -> Result<Reply, StoreError> {
+        let remaining = match remaining {
+            Answer::Int(-1) if holder.is_empty() => {
+                return Err(StoreError::foreign("a value that is not a string").at(index));
+            }
+            Answer::Int(-1) => {
+                let found = format!("the string `{}` without an expiry", shortened(holder));
+                return Err(StoreError::foreign(found).at(index));
+            }
+            // It expired between the two questions.
+            Answer::Int(-2) => Duration::ZERO,
+            Answer::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
+            other => return Err(self.unexpected(other)),
+        };
+        let refusal = Refusal { index, holder: owner(holder), remaining, unsettled: false };
+        Ok(Reply::Refused { refusal, is_first })
+    }
+}
+
+fn shortened(value: &str) -> Cow<'_, str> {
+    match value.char_indices().nth(40) {
+        Some((end, _)) => Cow::Owned(format!("{}..", value.get(..end).unwrap_or_default())),
+        None => Cow::Borrowed(value),
+    }
+}

@@ -1,0 +1,129 @@
+//! Runs scripts over a connection.
+
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use crate::FencingToken;
+use crate::clock::Time;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
+use crate::stores::redis::protocol::scripts::{self, Eval, RAISE, RELEASE, Script, Source};
+use crate::stores::redis::protocol::value::Name;
+use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
+
+impl Connection {
+    /// Releases a lock behind all that was sent over this connection before.
+    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        match &self.endpoint.primary {
+            // Whatever is left there is lost.
+            Some(primary) if primary.has_moved() => {
+                Err(StoreError::unanswered(format!("{} is not the primary any more", self.address())))
+            }
+            _ => self.release(lock).await,
+        }
+    }
+
+    /// Releases a lock that others may wait for.
+    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        // Without scripts, nobody can wait.
+        if self.link.capabilities.has_scripts { self.run(&RELEASE, lock).await } else { self.free_unwaited(lock).await }
+    }
+
+    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
+    /// most.
+    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
+        let (names, timeout) = (self.names(locks), timeout_of(locks));
+        let command = |eval: Eval<'_>| scripts::raise(eval, &names, token);
+        let answer = self.call(&RAISE, command, timeout).await?;
+        self.number(&answer).map(|raised| raised == 1)
+    }
+
+    /// Runs a script that answers with a number. If the name holds something that is no lock, the answer is 0.
+    pub(crate) async fn run(&self, script: &Script, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        match self.ask(script, lock).await {
+            Err(error) if error.is_foreign() => Ok(0),
+            answer => self.number(&answer?),
+        }
+    }
+
+    /// Runs a script that answers with a number for each lock. All commands go out together. Their timeout counts from `begin`.
+    pub(crate) async fn run_all(
+        &self,
+        script: impl Fn(&Lock<'_>) -> &'static Script,
+        locks: &[Lock<'_>],
+        begin: Time,
+    ) -> Vec<Result<i64, StoreError>> {
+        if let [lock] = locks {
+            return vec![self.run(script(lock), &since(begin, lock)).await];
+        }
+        let (timeout, names) = (timeout_of(locks), self.names(locks));
+        let left = || left(timeout, begin);
+        let commands = |by_hash: bool| {
+            let command = |(name, lock): (&Name<'_>, _)| {
+                let script = script(lock);
+                let eval = if by_hash { script.source.by_hash() } else { script.source.by_text() };
+                script.command(eval, name, lock, &self.endpoint.identity)
+            };
+            names.iter().zip(locks).map(command).collect::<Vec<_>>()
+        };
+        let mut answers = self.send_all(&commands(true), left()).await;
+        if answers.as_ref().is_ok_and(|answers| answers.iter().any(|answer| answer.as_ref().is_err_and(is_noscript))) {
+            // All scripts are sent again, since none of them does harm if it runs twice.
+            answers = self.send_all(&commands(false), left()).await;
+        }
+        match answers {
+            Ok(answers) => {
+                answers.into_iter().zip(locks).map(|(answer, lock)| self.judge_one(answer, script(lock))).collect()
+            }
+            Err(error) => locks.iter().map(|_| Err(self.explain(error.clone()))).collect(),
+        }
+    }
+
+    /// The number that a script has answered. If the name holds something that is no lock, this is 0.
+    pub(crate) fn judge_one(&self, answer: Result<Value, RedisError>, script: &Script) -> Result<i64, StoreError> {
+        match answer.map_err(|error| self.explain_script(error, &script.source)) {
+            Ok(value) => self.number(&value),
+            Err(error) if error.is_foreign() => Ok(0),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs a command on the saved result of a lock.
+    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
+        let command = scripts::on_result(command, &self.endpoint.name(lock.key));
+        self.send(&command, lock.timeout).await.map_err(|error| self.explain(error))
+    }
+
+    pub(crate) async fn ask(&self, script: &Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
+        let name = self.endpoint.name(lock.key);
+        let command = |eval: Eval<'_>| script.command(eval, &name, lock, &self.endpoint.identity);
+        self.call(&script.source, command, lock.timeout).await
+    }
+
+    /// Runs a script by its hash. If the server doesn't know the script, for example after a restart, a failover or a `SCRIPT FLUSH`, the
+    /// text follows.
+    pub(crate) async fn call(
+        &self,
+        script: &Source,
+        command: impl Fn(Eval<'_>) -> Command,
+        timeout: Duration,
+    ) -> Result<Value, StoreError> {
+        let begin = Time::now();
+        let mut answer = self.send(&command(script.by_hash()), timeout).await;
+        if answer.as_ref().is_err_and(is_noscript) {
+            let left = left(timeout, begin);
+            answer = self.send(&command(script.by_text()), left).await;
+        }
+        answer.map_err(|error| self.explain_script(error, script))
+    }
+
+    pub(crate) fn explain_script(&self, error: RedisError, script: &Source) -> StoreError {
+        explain_with(error, &self.endpoint.address, &self.endpoint.prefix, Some(script))
+    }
+}
+
+pub(crate) fn too_few<T>() -> Result<T, StoreError> {
+    Err(StoreError::unanswered("the server answered too few"))
+}

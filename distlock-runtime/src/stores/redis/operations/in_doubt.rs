@@ -1,0 +1,177 @@
+//! Requests in doubt: they had no answer, so they may have set a lock, or may set it yet.
+//!
+//! A server carries out the commands of a connection in their order. So an answer over the connection of such a request proves that the
+//! request has been carried out, too, or never will be.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use crate::clock::Time;
+use crate::store::{Lock, Released, StoreError};
+use crate::stores::notes::Notes;
+use crate::stores::redis::transport::connection::{Connection, since};
+use crate::stores::waiting::Reply;
+
+/// Connections stay open while notes have them. So a note keeps the latest ones.
+const MOST_CONNECTIONS: usize = 4;
+
+/// The requests in doubt of a store.
+pub(crate) struct InDoubt(Notes<Note>);
+
+/// The requests in doubt for one lock.
+#[derive(Default)]
+struct Note {
+    /// The connection of each request. Nothing if that is closed or hangs, so that it can prove nothing.
+    requests: Vec<Option<Arc<Connection>>>,
+    /// Whether another request for the lock was granted, and the lock wasn't released since.
+    granted: bool,
+}
+
+/// A request for locks. If it is dropped without an answer, it is in doubt.
+pub(crate) struct Request<'a> {
+    in_doubt: &'a InDoubt,
+    locks: &'a [Lock<'a>],
+    /// The connection that the request went over, once it was sent.
+    pub(crate) over: Option<Arc<Connection>>,
+}
+
+impl InDoubt {
+    pub(crate) fn new() -> InDoubt {
+        InDoubt(Notes::new())
+    }
+
+    /// Whether a request for one of the locks is in doubt.
+    pub(crate) fn has(&self, locks: &[Lock<'_>]) -> bool {
+        !self.0.is_empty() && locks.iter().any(|lock| self.0.change(lock, |note| note.is_some()))
+    }
+
+    pub(crate) fn begin<'a>(&'a self, locks: &'a [Lock<'a>]) -> Request<'a> {
+        Request { in_doubt: self, locks, over: None }
+    }
+
+    /// Releases a lock by `release`, and then over the connections of its requests in doubt, behind these.
+    pub(crate) async fn release(
+        &self,
+        lock: &Lock<'_>,
+        release: impl Future<Output = Result<Released, StoreError>>,
+    ) -> Result<Released, StoreError> {
+        let begin = Time::now();
+        // `release` ends before the old connections are asked. One of them might release the lock, and its answer might get lost. Then
+        // `release` would find nothing, and the holder would get an error although it never lost its lock.
+        let mut held = release.await?.held;
+        let (connections, explains) = self.0.change(lock, |note| {
+            note.as_ref().map_or((Vec::new(), Explains::Nothing), |note| (note.connections(), note.explains()))
+        });
+        // If it is known what the lock came from, nobody has to wait for an old connection.
+        if !held || explains == Explains::Nothing {
+            held |= self.release_behind(&since(begin, lock), &connections).await;
+        }
+        if held {
+            self.0.change(lock, |note| Note::freed(note, explains));
+        }
+        Ok(Released { held, settled: !self.has(&[*lock]) })
+    }
+
+    /// Returns whether one of the releases has found the lock.
+    async fn release_behind(&self, lock: &Lock<'_>, connections: &[Arc<Connection>]) -> bool {
+        let releases = connections.iter().map(async |connection| {
+            let answer = connection.release_behind(&Lock { save: None, ..*lock }).await;
+            let proves = !answer.as_ref().is_err_and(StoreError::is_unanswered);
+            self.0.change(lock, |note| Note::answered(note, connection, proves));
+            answer.is_ok_and(|freed| freed == 1)
+        });
+        join_all(releases).await.contains(&true)
+    }
+}
+
+/// Where a lock came from, if a release finds it held.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Explains {
+    /// From a request that was granted. Those in doubt may still come.
+    Grant,
+    /// From the only request in doubt.
+    OnlyRequest,
+    Nothing,
+}
+
+impl Request<'_> {
+    /// Notes the end of the request. It stays in doubt if that was no answer.
+    pub(crate) fn ended(&mut self, reply: &Result<Reply, StoreError>) {
+        if reply.as_ref().is_err_and(StoreError::is_unanswered) {
+            return;
+        }
+        let Some(connection) = self.over.take().filter(|_| !self.in_doubt.0.is_empty()) else { return };
+        let granted = matches!(reply, Ok(Reply::Granted(_)));
+        for lock in self.locks {
+            self.in_doubt.0.change(lock, |note| {
+                Note::answered(note, &connection, true);
+                if let Some(note) = note {
+                    note.granted |= granted;
+                }
+            });
+        }
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        let Some(connection) = self.over.take() else { return };
+        for lock in self.locks {
+            self.in_doubt.0.change(lock, |note| note.get_or_insert_default().add(&connection));
+        }
+    }
+}
+
+impl Note {
+    fn add(&mut self, connection: &Arc<Connection>) {
+        if self.connections().len() >= MOST_CONNECTIONS
+            && let Some(oldest) = self.requests.iter_mut().find(|request| request.is_some())
+        {
+            *oldest = None;
+        }
+        self.requests.push(Some(connection.clone()));
+    }
+
+    /// The connections, each once.
+    fn connections(&self) -> Vec<Arc<Connection>> {
+        let mut connections: Vec<Arc<Connection>> = Vec::new();
+        for connection in self.requests.iter().flatten() {
+            if !connections.iter().any(|known| Arc::ptr_eq(known, connection)) {
+                connections.push(connection.clone());
+            }
+        }
+        connections
+    }
+
+    /// Takes in an answer over a connection, or that there was none.
+    fn answered(note: &mut Option<Note>, connection: &Arc<Connection>, proves: bool) {
+        let Some(requests) = note.as_mut().map(|note| &mut note.requests) else { return };
+        let is_over = |request: &Option<Arc<_>>| request.as_ref().is_some_and(|over| Arc::ptr_eq(over, connection));
+        if proves {
+            requests.retain(|request| !is_over(request));
+        } else {
+            requests.iter_mut().filter(|request| is_over(request)).for_each(|request| *request = None);
+        }
+        if requests.is_empty() {
+            *note = None;
+        }
+    }
+
+    fn explains(&self) -> Explains {
+        match self.requests.as_slice() {
+            _ if self.granted => Explains::Grant,
+            [_] => Explains::OnlyRequest,
+            _ => Explains::Nothing,
+        }
+    }
+
+    /// Takes in that the lock was held, and is free now.
+    fn freed(note: &mut Option<Note>, explains: Explains) {
+        match explains {
+            Explains::Grant => note.iter_mut().for_each(|note| note.granted = false),
+            Explains::OnlyRequest => *note = None,
+            Explains::Nothing => {}
+        }
+    }
+}

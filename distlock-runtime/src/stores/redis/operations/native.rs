@@ -1,0 +1,51 @@
+//! What newer servers do without a script: they compare a value, and delete or set it, in one command. It costs them a sixth of a script.
+
+use std::sync::atomic::Ordering;
+
+use redis::{RedisError, Value as Answer};
+
+use crate::clock::Time;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::is_refusal;
+use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
+use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
+
+impl Connection {
+    /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if others wait.
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        let name = self.endpoint.name(lock.key);
+        if !self.refuses_native.load(Ordering::Relaxed)
+            && let Some(delete) = self.link.capabilities.delete(&name, lock)
+        {
+            match self.send(&delete, lock.timeout).await {
+                // Our user may lack the right, or a proxy may not know the command.
+                Err(error) if is_refusal(&error) => self.refuses_native.store(true, Ordering::Relaxed),
+                answer => return self.judge_one(answer, &FREE_UNWAITED),
+            }
+        }
+        self.run(&FREE_UNWAITED, lock).await
+    }
+
+    /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are as we have set them.
+    pub(crate) async fn renew_without_scripts(&self, locks: &[Lock<'_>], begin: Time) -> Vec<Result<i64, StoreError>> {
+        let renew = |lock: &Lock<'_>| {
+            let set = Command::new("SET").name(&self.endpoint.name(lock.key), "").value(lock);
+            set.arg("IFEQ").value(lock).arg("PX").number(millis(lock.ttl))
+        };
+        let renewals: Vec<_> = locks.iter().map(renew).collect();
+        match self.send_all(&renewals, left(timeout_of(locks), begin)).await {
+            Ok(answers) => answers.into_iter().map(|answer| self.was_set(answer)).collect(),
+            Err(error) => locks.iter().map(|_| Err(self.explain(error.clone()))).collect(),
+        }
+    }
+
+    fn was_set(&self, answer: Result<Answer, RedisError>) -> Result<i64, StoreError> {
+        match answer {
+            Ok(Answer::Okay) => Ok(1),
+            Ok(Answer::Nil) => Ok(0),
+            Ok(other) => Err(self.unexpected(&other)),
+            Err(error) => Err(self.explain(error)),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Renewals. If a server has many of our locks, one command renews all of them. That costs less than many commands, here and there.
+
+use futures_util::future::join;
+use redis::Value;
+
+use super::eval::too_few;
+use crate::clock::Time;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::scripts::{Eval, RENEW_ALL, renew_all, renewal};
+use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
+
+type Answers = Vec<Result<i64, StoreError>>;
+
+impl Connection {
+    /// Renews exclusive locks in one command, and each share by its own. In a cluster each lock has its own command, since one command can't
+    /// name several slots.
+    pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
+        if !self.link.capabilities.has_scripts {
+            return self.renew_without_scripts(locks, begin).await;
+        }
+        let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.in_cluster;
+        if locks.len() > 1 && locks.iter().all(is_exclusive) {
+            return self.renew_together(locks, begin).await;
+        }
+        let (exclusive, shared): (Vec<Lock<'_>>, Vec<Lock<'_>>) = locks.iter().partition(|lock| is_exclusive(lock));
+        if exclusive.len() < 2 {
+            return self.run_all(renewal, locks, begin).await;
+        }
+        let together = self.renew_together(&exclusive, begin);
+        let (exclusive, shared) = if shared.is_empty() {
+            (together.await, Vec::new())
+        } else {
+            join(together, self.run_all(renewal, &shared, begin)).await
+        };
+        // The answers get the order of the locks.
+        let (mut exclusive, mut shared) = (exclusive.into_iter(), shared.into_iter());
+        let answers = locks.iter().map(|lock| if is_exclusive(lock) { exclusive.next() } else { shared.next() });
+        answers.map(|answer| answer.unwrap_or_else(too_few)).collect()
+    }
+
+    async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
+        let command = |eval: Eval<'_>| renew_all(eval, |key| self.endpoint.name(key), locks);
+        let left = left(timeout_of(locks), begin);
+        match self.call(&RENEW_ALL, command, left).await {
+            Ok(Value::Array(lost)) => {
+                let mut answers: Answers = locks.iter().map(|_| Ok(1)).collect();
+                for place in &lost {
+                    let lock = self.number(place).ok().and_then(|place| answers.get_mut(usize::try_from(place).ok()?));
+                    let Some(answer) = lock else { return all(locks, &self.unexpected(&Value::Array(lost))) };
+                    *answer = Ok(0);
+                }
+                answers
+            }
+            Ok(other) => all(locks, &self.unexpected(&other)),
+            // The server may refuse the command because of one lock, or because there are so many.
+            Err(error) if !error.is_transient() => self.run_all(renewal, locks, begin).await,
+            Err(error) => all(locks, &error),
+        }
+    }
+}
+
+fn all(locks: &[Lock<'_>], error: &StoreError) -> Answers {
+    locks.iter().map(|_| Err(error.copy())).collect()
+}

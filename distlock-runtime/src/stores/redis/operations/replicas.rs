@@ -1,0 +1,165 @@
+//! Lets replicas confirm a lock before it counts as held.
+//!
+//! `WAIT` blocks its connection until replicas have answered, or until its time is over. So it has a second connection. On the one that all
+//! commands share, a failing replica would hold up every caller.
+//!
+//! This is no store that wraps a store: the node that has granted a lock must be asked, and only the code that follows the redirects of a
+//! cluster knows that node.
+
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use crate::clock::Time;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::scripts::{KEEP, Script, millis, renewal};
+use crate::stores::redis::transport::ack_batch::Renewal;
+use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
+use crate::stores::redis::transport::pool::Pool;
+
+/// How many replicas must confirm a lock, and the connections over which they are asked.
+pub(crate) struct Replicas {
+    count: u32,
+    pool: Arc<Pool>,
+}
+
+/// The script that replicas confirm, for each lock.
+type Write = fn(&Lock<'_>) -> &'static Script;
+
+/// What is ready before a lock is asked for.
+pub(crate) struct Ready {
+    /// Where the request for confirmation will go.
+    connection: Arc<Connection>,
+    pub(crate) sent: Time,
+}
+
+impl Replicas {
+    pub(crate) fn new(count: u32, pool: Pool) -> Replicas {
+        Replicas { count, pool: Arc::new(pool) }
+    }
+
+    /// Opens the connection over which replicas will be asked.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Ready, StoreError> {
+        let connection = self.pool.get(timeout).await?;
+        Ok(Ready { connection, sent: Time::now() })
+    }
+
+    /// Returns once enough replicas have the locks.
+    pub(crate) async fn confirm(&self, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+        self.confirm_by(renewal, ready, locks).await
+    }
+
+    /// Returns once enough replicas have the saved result of this key.
+    pub(crate) async fn confirm_result(&self, ready: &Ready, lock: &Lock<'_>) -> Result<(), StoreError> {
+        self.confirm_by(|_| &KEEP, ready, from_ref(lock)).await
+    }
+
+    async fn confirm_by(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+        let left = || left(timeout_of(locks), ready.sent);
+        match self.ask(write, &ready.connection, locks, left()).await {
+            // The server may have closed an idle connection.
+            Err(interrupted) if interrupted.is_interrupted() => {
+                let connection = self.pool.get(left()).await?;
+                self.ask(write, &connection, locks, left()).await
+            }
+            answer => answer,
+        }
+    }
+
+    async fn ask(
+        &self,
+        write: Write,
+        connection: &Connection,
+        locks: &[Lock<'_>],
+        timeout: Duration,
+    ) -> Result<(), StoreError> {
+        let begin = Time::now();
+        // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to wait for.
+        let renewals = locks.iter().map(|lock| {
+            let (script, name) = (write(lock), connection.endpoint.name(lock.key));
+            (script, script.command(script.source.by_text(), &name, lock, &connection.endpoint.identity))
+        });
+        let place = connection.acks.join(renewals.collect());
+        let (replicas, answer) = patience(timeout);
+        let Some(_turn) = place.turn(answer).await else { return Err(self.silent(connection, replicas)) };
+        if let Some(answer) = place.answer() {
+            return answer;
+        }
+        let asked = self.ask_for_all(connection, left(timeout, begin)).await;
+        place.answer().unwrap_or(asked)
+    }
+
+    /// Renews the locks of all callers in the batch, and waits for replicas, all in one pipeline.
+    ///
+    /// `WAIT` only looks at writes of its own connection, and the renewals are these writes. A replica that has them also has what was
+    /// written earlier over other connections. And the renewals show whether the locks are still held.
+    ///
+    /// If too few replicas confirm, only the caller that asks gets this answer. The others may have time left.
+    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Result<(), StoreError> {
+        let (patience, timeout) = patience(timeout);
+        let askers = connection.acks.askers();
+        let renewals = askers.iter().flat_map(|asker| &asker.renewals).map(|(_, renewal)| renewal.clone());
+        let wait = Command::new("WAIT").number(u64::from(self.count)).number(millis(patience));
+        let commands: Vec<_> = renewals.chain([wait]).collect();
+        let mut answers = match connection.send_all(&commands, timeout).await {
+            Ok(answers) => answers,
+            Err(error) if error.is_timeout() => return Err(self.silent(connection, patience)),
+            Err(error) => return Err(connection.explain(error)),
+        };
+        let enough = match answers.pop().unwrap_or(Ok(Value::Nil)).map_err(|error| connection.explain(error)) {
+            Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
+            Ok(Value::Int(count)) => Err(StoreError::transient(self.too_few(count, patience, connection.address()))),
+            Ok(other) => Err(connection.unexpected(&other)),
+            Err(error) => Err(error),
+        };
+        let mut answers = answers.into_iter();
+        for asker in askers {
+            match are_held(connection, &asker.renewals, answers.by_ref()) {
+                Ok(()) if enough.is_err() => {}
+                answer => asker.settle(answer),
+            }
+        }
+        enough
+    }
+
+    fn too_few(&self, confirmed: i64, patience: Duration, address: &str) -> String {
+        let (count, millis) = (self.count, patience.as_millis());
+        format!(
+            "{confirmed} of {count} replicas of {address} confirmed the lock within {millis}ms, so it does not count"
+        )
+    }
+
+    fn silent(&self, connection: &Connection, patience: Duration) -> StoreError {
+        let (address, count, millis) = (connection.address(), self.count, patience.as_millis());
+        StoreError::unanswered(format!(
+            "{address} did not say in time how many of {count} replicas confirmed the lock within {millis}ms, so it does not count"
+        ))
+    }
+}
+
+/// Whether all locks of a caller were renewed.
+fn are_held(
+    connection: &Connection,
+    renewals: &[Renewal],
+    answers: &mut impl Iterator<Item = Result<Value, RedisError>>,
+) -> Result<(), StoreError> {
+    // All answers are taken, so that the next caller finds its own.
+    let answers: Vec<_> = renewals.iter().zip(answers).collect();
+    for ((script, _), renewed) in answers {
+        if connection.judge_one(renewed, script)? != 1 {
+            let text = format!("a lock was gone from {} before replicas confirmed it", connection.address());
+            return Err(StoreError::transient(text));
+        }
+    }
+    Ok(())
+}
+
+/// For how long to wait for replicas, and for how long to wait for the answer. The rest of the time is for releasing the lock again. A
+/// server looks at its `WAIT`s ten times a second, so its answer may be late by that.
+fn patience(time: Duration) -> (Duration, Duration) {
+    let answer = time * 15 / 16;
+    (answer.saturating_sub(Duration::from_millis(120)).max(time / 2), answer)
+}

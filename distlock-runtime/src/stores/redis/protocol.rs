@@ -1,0 +1,10 @@
+//! What is sent and what comes back, without I/O.
+
+pub(super) mod capabilities;
+pub(super) mod errors;
+pub(super) mod scripts;
+pub(super) mod value;
+pub(super) mod command;
+pub(super) mod replies;
+pub(super) mod identity;
+pub(super) mod address;

@@ -1,0 +1,75 @@
+//! Reads from the answer to `HELLO` what a server can do.
+
+use redis::Value as Answer;
+
+use super::command::Command;
+use super::value::Name;
+use crate::store::Lock;
+
+/// What a server can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Capabilities {
+    deletes: Deletes,
+    /// A Valkey may run without its module for Lua.
+    pub(crate) has_scripts: bool,
+}
+
+/// How a server deletes a key that has a certain value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Deletes {
+    /// By `DELIFEQ`.
+    Valkey,
+    /// By `DELEX .. IFEQ`.
+    Redis,
+    ByScript,
+}
+
+impl Capabilities {
+    pub(crate) const OF_ANY_SERVER: Capabilities = Capabilities { deletes: Deletes::ByScript, has_scripts: true };
+
+    pub(crate) fn of(hello: &Answer) -> Capabilities {
+        let is_valkey = text(hello, "server").is_some_and(|server| server == "valkey");
+        let is_at_least = |version| text(hello, "version").is_some_and(|found| !older_than(&found, version));
+        let deletes = match is_valkey {
+            true if is_at_least((9, 0)) => Deletes::Valkey,
+            false if is_at_least((8, 4)) => Deletes::Redis,
+            _ => Deletes::ByScript,
+        };
+        let has_lua = || match field(hello, "modules") {
+            Some(Answer::Array(modules)) => {
+                modules.iter().any(|module| text(module, "name").is_some_and(|name| name == "lua"))
+            }
+            _ => true,
+        };
+        Capabilities { deletes, has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua() }
+    }
+
+    pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {
+        match self.deletes {
+            Deletes::ByScript => None,
+            Deletes::Valkey => Some(Command::new("DELIFEQ").name(name, "").value(lock)),
+            Deletes::Redis => Some(Command::new("DELEX").name(name, "").arg("IFEQ").value(lock)),
+        }
+    }
+}
+
+fn field<'a>(fields: &'a Answer, name: &str) -> Option<&'a Answer> {
+    let is_named = |field: &Answer| matches!(field, Answer::BulkString(bytes) if bytes == name.as_bytes());
+    match fields {
+        Answer::Map(pairs) => pairs.iter().find(|(field, _)| is_named(field)).map(|(_, value)| value),
+        _ => None,
+    }
+}
+
+fn text(fields: &Answer, name: &str) -> Option<String> {
+    match field(fields, name)? {
+        Answer::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        _ => None,
+    }
+}
+
+pub(crate) fn older_than(version: &str, limit: (u32, u32)) -> bool {
+    let mut parts = version.split('.').map_while(|part| part.parse::<u32>().ok());
+    let version = parts.next().map(|major| (major, parts.next().unwrap_or(0)));
+    version.is_some_and(|version| version < limit)
+}

@@ -1,0 +1,260 @@
+//! What the errors of the `redis` crate say about a request: was it carried out, and may it succeed later?
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{Client, ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
+
+use super::scripts::Source;
+use crate::store::StoreError;
+
+/// Explains the error of a command.
+pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
+    let text = describe(&error, address);
+    let explained = match error.kind() {
+        _ if is_about_certificates(&error) => StoreError::permanent(text),
+        _ if error.is_connection_dropped() => StoreError::interrupted(text),
+        ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => StoreError::unanswered(text),
+        ErrorKind::Server(kind) => server(kind, &error, text),
+        ErrorKind::Extension => extension(&error, text),
+        _ => StoreError::permanent(text),
+    };
+    // The source would show what the text leaves out.
+    if quotes_request(&error) { explained } else { explained.with_source(error) }
+}
+
+/// A server that doesn't know a command quotes its arguments behind these words. If the command is `HELLO`, that is the password.
+const QUOTED: &str = ", with args beginning with";
+
+fn quotes_request(error: &RedisError) -> bool {
+    mentions(error, QUOTED)
+}
+
+/// What the server says, without the part of the request that it quotes.
+fn said(error: &RedisError) -> Option<&str> {
+    let detail = error.detail()?;
+    Some(detail.split_once(QUOTED).map_or(detail, |(said, _)| said))
+}
+
+/// Explains the error of a command, and names the right that our user lacks. We know it better than the server: the names of all keys and
+/// channels begin with `prefix`, and the script is ours.
+pub(crate) fn explain_with(error: RedisError, address: &str, prefix: &str, script: Option<&Source>) -> StoreError {
+    let Some(right) = missing_right(&error, prefix, script) else { return explain(error, address) };
+    let detail = error.detail().unwrap_or_default();
+    let text = format!("{address} refused our user, who lacks {right}: {detail}");
+    StoreError::permanent(text).with_source(error)
+}
+
+/// The right that our user lacks, as it is written in a rule. Nothing if the server itself names it.
+fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
+    let detail = error.detail()?;
+    // The server names the line of the script. Before version 7.0 it doesn't.
+    let line = || detail.split_once("@user_script:")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
+    if detail.contains("can't run this command") {
+        let command = line().zip(script).and_then(|(line, script)| script.command_of_line(line));
+        return Some(command.map_or_else(
+            || "one of the rights that waiting and fencing tokens need".to_owned(),
+            |command| format!("the right `+{}`", command.to_ascii_lowercase()),
+        ));
+    }
+    if !detail.contains("no permissions") && !detail.contains("can't access") {
+        return None;
+    }
+    if detail.contains("the keys") {
+        return Some(format!("the right `~{prefix}*`"));
+    }
+    detail.contains("the channels").then(|| format!("the right `&{prefix}*`"))
+}
+
+/// Explains an error while connecting, when no command can have been carried out.
+pub(crate) fn explain_connect(error: RedisError, address: &str) -> StoreError {
+    explain(error, address).nothing_done()
+}
+
+/// Why there is no connection.
+#[derive(Clone)]
+pub(crate) enum Unreachable {
+    Failed(RedisError),
+    TimedOut(Duration),
+    /// Sentinels led to no primary.
+    NotFound {
+        text: String,
+        permanent: bool,
+    },
+}
+
+impl Unreachable {
+    pub(crate) fn explain(self, address: &str) -> StoreError {
+        match self {
+            Unreachable::Failed(error) => explain_connect(error, address),
+            Unreachable::TimedOut(time) => {
+                StoreError::transient(format!("{address} could not be connected to within {time:?}"))
+            }
+            Unreachable::NotFound { text, permanent: true } => StoreError::permanent(text),
+            Unreachable::NotFound { text, permanent: false } => StoreError::transient(text),
+        }
+    }
+}
+
+/// Whether the connection can't be used again: it is broken, or its answers may no longer match the commands.
+pub(crate) fn spoils_connection(error: &RedisError) -> bool {
+    matches!(error.kind(), ErrorKind::Io | ErrorKind::Parse | ErrorKind::AuthenticationFailed)
+        || error.code() == Some("NOAUTH")
+}
+
+/// Whether the server says that it is no primary.
+pub(crate) fn is_demoted(error: &RedisError) -> bool {
+    matches!(error.kind(), ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown))
+}
+
+fn server(kind: ServerErrorKind, error: &RedisError, text: String) -> StoreError {
+    match kind {
+        // In a cluster, the redirects are followed before anybody sees this.
+        ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved => StoreError::permanent(text),
+        // The script may have written something before it met the key.
+        _ if is_non_local(error) => StoreError::unanswered(text),
+        // Our own mistakes come back as "ERR". This one is the server's.
+        ServerErrorKind::ResponseError if !mentions(error, "max number of clients") => StoreError::permanent(text),
+        _ => StoreError::transient(text),
+    }
+}
+
+fn extension(error: &RedisError, text: String) -> StoreError {
+    match error.code() {
+        _ if is_wrong_type(error) => StoreError::foreign("a value that is not a string"),
+        Some("NOFENCE") => {
+            let key = error.detail().unwrap_or_default();
+            StoreError::permanent(format!(
+                "`{key}` holds no fencing token, or one more than a day ahead of the server's clock; if that clock is right, \
+                 delete the key"
+            ))
+        }
+        Some("WRONGPASS" | "NOAUTH" | "DENIED") => StoreError::permanent(text),
+        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the server, not about our request.
+        _ => StoreError::transient(text),
+    }
+}
+
+fn describe(error: &RedisError, address: &str) -> String {
+    if error.is_timeout() {
+        return format!("{address} did not answer in time");
+    }
+    if error.kind() == ErrorKind::Parse {
+        return format!("what answers at {address} is no Redis server, or speaks another protocol");
+    }
+    if lacks_hello(error) {
+        return format!("{address} doesn't know the command HELLO; add `?protocol=resp2` to the URL");
+    }
+    if error.code() == Some("NOAUTH") {
+        return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
+    }
+    if is_about_certificates(error) {
+        let fix = "see `root_certificates` and `client_certificate` of the builder";
+        return format!("{address} can't be trusted, or does not trust us: {error}; {fix}");
+    }
+    if error.is_io_error() {
+        return format!("the connection to {address} broke or could not be made ({error})");
+    }
+    match (error.code(), said(error)) {
+        (Some("MOVED"), Some(detail)) => {
+            format!(
+                "{address} is a node of a cluster, which is connected to by `redis-cluster://`: it answered MOVED {detail}"
+            )
+        }
+        (Some("NOPERM"), Some(detail)) => {
+            format!(
+                "{address} refused our user, who lacks a right: {detail}; docs/reference/redis.md lists all that are needed"
+            )
+        }
+        (_, Some(detail)) if detail.contains("scripting engine") => {
+            format!("{address} runs no scripts, which this lock needs: load Valkey's module for Lua ({detail})")
+        }
+        (_, Some(detail)) if detail.contains("cluster support disabled") => {
+            format!("{address} is no node of a cluster; `redis://` is for a single server ({detail})")
+        }
+        (Some(code), Some(detail)) => format!("{address} answered {code} {detail}"),
+        (Some(code), None) => format!("{address} answered {code}"),
+        _ => format!("{address}: {error}"),
+    }
+}
+
+/// Whether the server doesn't speak RESP3: it is too old, or a proxy. The `redis` crate knows only some of the texts.
+fn lacks_hello(error: &RedisError) -> bool {
+    let unknown = |detail: &str| detail.to_ascii_lowercase().starts_with("unknown command 'hello'");
+    error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
+}
+
+/// Whether a script met a key that is on another node. That happens in a cluster while a slot is moved.
+pub(crate) fn is_non_local(error: &RedisError) -> bool {
+    mentions(error, "access a non local key")
+}
+
+/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody replaces it.
+#[cfg(feature = "tls")]
+fn is_about_certificates(error: &RedisError) -> bool {
+    use rustls::AlertDescription as Alert;
+
+    let cause = io_error(error).and_then(io::Error::get_ref);
+    match cause.and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => true,
+        Some(rustls::Error::AlertReceived(alert)) => matches!(
+            alert,
+            Alert::AccessDenied
+                | Alert::BadCertificate
+                | Alert::CertificateExpired
+                | Alert::CertificateRequired
+                | Alert::CertificateRevoked
+                | Alert::CertificateUnknown
+                | Alert::NoCertificate
+                | Alert::UnknownCA
+                | Alert::UnsupportedCertificate
+        ),
+        _ => false,
+    }
+}
+
+#[cfg(not(feature = "tls"))]
+fn is_about_certificates(_: &RedisError) -> bool {
+    false
+}
+
+/// Adds a likely reason to the error if the server closed a connection at once. The server says why, but the `redis` crate may see the end of
+/// the connection first.
+pub(crate) fn with_hint_at_start(error: RedisError, client: &Client) -> RedisError {
+    let ended = |error: &io::Error| {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+        matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+    };
+    if !io_error(&error).is_some_and(ended) {
+        return error;
+    }
+    let hint = if matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. }) {
+        "as it does where the server misses or does not trust our certificate, see `client_certificate`"
+    } else {
+        "as it does where the server has as many clients as its `maxclients` allows, or wants TLS"
+    };
+    RedisError::from((ErrorKind::Io, hint, error.to_string()))
+}
+
+fn io_error(error: &RedisError) -> Option<&io::Error> {
+    error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?.downcast_ref()
+}
+
+pub(crate) fn is_noscript(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
+}
+
+/// Whether the server doesn't know a command, or doesn't let our user run it.
+pub(crate) fn is_refusal(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || mentions(error, "unknown command")
+}
+
+pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
+    error.code() == Some("WRONGTYPE")
+}
+
+fn mentions(error: &RedisError, text: &str) -> bool {
+    error.detail().is_some_and(|detail| detail.contains(text))
+}

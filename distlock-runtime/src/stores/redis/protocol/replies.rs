@@ -1,0 +1,114 @@
+//! Finds where the replies of a server end, and reads them.
+
+use std::str::FromStr;
+
+use redis::{RedisError, Value, parse_redis_value};
+
+/// Finds the end of a reply of which the parts arrive one after the other.
+pub(crate) struct End {
+    /// How many bytes of the reply are known.
+    length: usize,
+    /// How many values are still to come, also inside of others.
+    values: usize,
+}
+
+impl End {
+    pub(crate) const NEW: End = End { length: 0, values: 1 };
+
+    /// Returns how many bytes the first reply in `bytes` has. Nothing if a part of it is missing. The next call then looks only at the rest.
+    pub(crate) fn find(&mut self, bytes: &[u8]) -> Option<usize> {
+        while self.values > 0 {
+            let rest = bytes.get(self.length..)?;
+            let end = rest.iter().position(|byte| *byte == b'\n')?;
+            let (kind, line) = rest.get(..end)?.split_first()?;
+            self.length += line.len() + 2;
+            self.values -= 1;
+            // A value that is nil has a length of -1.
+            let count = || number::<usize>(line).unwrap_or(0);
+            match kind {
+                b'$' | b'=' | b'!' if !line.starts_with(b"-") => {
+                    self.length = self.length.saturating_add(count()).saturating_add(2);
+                }
+                b'*' | b'~' | b'>' => self.values = self.values.saturating_add(count()),
+                b'%' => self.values = self.values.saturating_add(count().saturating_mul(2)),
+                // The value that these attributes describe comes behind them.
+                b'|' => self.values = self.values.saturating_add(count().saturating_mul(2)).saturating_add(1),
+                _ => {}
+            }
+        }
+        (self.length <= bytes.len()).then(|| std::mem::replace(self, End::NEW).length)
+    }
+}
+
+/// Reads a complete reply. The frequent ones are read here, because that is faster.
+pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
+    match reply {
+        b"+OK\r\n" => Ok(Value::Okay),
+        b"$-1\r\n" | b"_\r\n" => Ok(Value::Nil),
+        [b':', line @ ..] => number(line).map_or_else(|| parse_redis_value(reply), |number| Ok(Value::Int(number))),
+        reply => parse_redis_value(reply),
+    }
+}
+
+fn number<T: FromStr>(line: &[u8]) -> Option<T> {
+    std::str::from_utf8(line).ok()?.trim_end().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replies of each kind, and what the `redis` crate reads there.
+    const REPLIES: &[&str] = &[
+        "+OK\r\n",
+        "+PONG\r\n",
+        "-ERR no\r\n",
+        ":1\r\n",
+        ":-12\r\n",
+        "$-1\r\n",
+        "$0\r\n\r\n",
+        "$4\r\na\r\nb\r\n",
+        "*-1\r\n",
+        "*0\r\n",
+        "*2\r\n$1\r\na\r\n*1\r\n:7\r\n",
+        "_\r\n",
+        "#t\r\n",
+        ",1.5\r\n",
+        "(12345678901234567890\r\n",
+        "!6\r\nERR no\r\n",
+        "=7\r\ntxt:a\nb\r\n",
+        "~1\r\n+a\r\n",
+        "%1\r\n+a\r\n*1\r\n:1\r\n",
+        "|1\r\n+a\r\n:1\r\n:2\r\n",
+        ">2\r\n+invalidate\r\n:1\r\n",
+    ];
+
+    #[test]
+    fn a_reply_ends_where_the_next_one_begins() {
+        for reply in REPLIES {
+            for next in REPLIES {
+                let both = [reply.as_bytes(), next.as_bytes()].concat();
+                let mut end = End::NEW;
+                assert_eq!(end.find(&both), Some(reply.len()), "{reply:?} before {next:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_reply_ends_with_its_last_byte() {
+        let mut end = End::NEW;
+        for reply in REPLIES {
+            for length in 0..reply.len() {
+                assert_eq!(end.find(&reply.as_bytes()[..length]), None, "{length} bytes of {reply:?}");
+            }
+            assert_eq!(end.find(reply.as_bytes()), Some(reply.len()), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn a_reply_is_what_the_redis_crate_reads() {
+        for reply in REPLIES {
+            assert_eq!(parse(reply.as_bytes()).unwrap(), parse_redis_value(reply.as_bytes()).unwrap(), "{reply:?}");
+        }
+    }
+}

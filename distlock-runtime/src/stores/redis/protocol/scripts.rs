@@ -1,0 +1,308 @@
+//! The Lua scripts, and the commands that run them.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::command::Command;
+use super::identity::Identity;
+use super::value::Name;
+use crate::FencingToken;
+use crate::store::{Lock, LockMode, Save};
+
+/// For how long a waiting caller may be silent before others pass it.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+
+/// For how long a waiting caller may be silent before it loses its place.
+const SILENCE: Duration = Duration::from_secs(10);
+
+pub(crate) static ACQUIRE: Script = Script {
+    source: Source::new(include_str!("scripts/acquire.lua")),
+    helpers: &[FENCE, RESERVATION],
+    has_result: |lock| lock.idempotent,
+    arguments: |command, lock, identity| command.ttl_and_fence(lock, identity).number(pause(lock)),
+};
+pub(crate) static SHARE: Script = Script {
+    source: Source::new(include_str!("scripts/share.lua")),
+    helpers: &[QUEUE, RESERVATION],
+    has_result: |_| false,
+    arguments: |command, lock, _| command.number(millis(lock.ttl)).mode(lock.mode).number(pause(lock)),
+};
+pub(crate) static WAIT: Script = Script {
+    source: Source::new(include_str!("scripts/wait.lua")),
+    helpers: &[FENCE, QUEUE, RESERVATION],
+    has_result: |lock| lock.idempotent,
+    arguments: |command, lock, identity| {
+        command.ttl_and_fence(lock, identity).arg(&identity.name).number(millis(SILENCE)).mode(lock.mode)
+    },
+};
+static RENEW: Script = Script {
+    source: Source::new(include_str!("scripts/renew.lua")),
+    helpers: &[],
+    has_result: |lock| lock.save.is_some(),
+    arguments: |command, lock, _| {
+        let command = command.number(millis(lock.ttl));
+        match lock.save {
+            Some(save) => command.result(save).number(u64::from(save.late)),
+            None => command,
+        }
+    },
+};
+static RENEW_SHARE: Script = Script {
+    source: Source::new(include_str!("scripts/renew_share.lua")),
+    helpers: &[],
+    has_result: |_| false,
+    arguments: |command, lock, _| command.number(millis(lock.ttl)).mode(lock.mode),
+};
+pub(crate) static MINT: Script = Script {
+    source: Source::new(include_str!("scripts/mint.lua")),
+    helpers: &[FENCE],
+    has_result: |_| false,
+    arguments: |command, _, identity| command.number(identity.highest_fence()),
+};
+pub(crate) static FREE: Script = Script {
+    source: Source::new(include_str!("scripts/free.lua")),
+    helpers: &[],
+    has_result: |_| false,
+    arguments: |command, lock, _| {
+        if lock.mode.is_shared() { command.mode(lock.mode) } else { command }
+    },
+};
+pub(crate) static FREE_UNWAITED: Script = Script {
+    source: Source::new(include_str!("scripts/free_unwaited.lua")),
+    helpers: &[],
+    has_result: |_| false,
+    arguments: |command, _, _| command,
+};
+pub(crate) static RELEASE: Script = Script {
+    source: Source::new(include_str!("scripts/release.lua")),
+    helpers: &[QUEUE, RESERVATION],
+    has_result: |lock| lock.save.is_some(),
+    arguments: |command, lock, identity| {
+        let name = if lock.waits { identity.name.as_str() } else { "" };
+        match lock.save {
+            Some(save) => command.arg(name).mode(lock.mode).result(save),
+            None if lock.mode.is_shared() => command.arg(name).mode(lock.mode),
+            None if lock.waits => command.arg(name),
+            None => command,
+        }
+    },
+};
+pub(crate) static KEEP: Script = Script {
+    source: Source::new(include_str!("scripts/keep.lua")),
+    helpers: &[],
+    has_result: |_| true,
+    arguments: |command, _, _| command,
+};
+pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquire_all.lua"));
+pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
+pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
+
+/// The script that extends a lock, or a share of it.
+pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
+    if lock.mode.is_shared() { &RENEW_SHARE } else { &RENEW }
+}
+
+/// What several scripts have in common. It replaces the line `-- include <name>`.
+const PARTS: [(&str, &str); 5] = [
+    ("-- include attempts\n", include_str!("scripts/parts/attempts.lua")),
+    ("-- include fence\n", include_str!("scripts/parts/fence.lua")),
+    ("-- include reservation\n", include_str!("scripts/parts/reservation.lua")),
+    ("-- include shares\n", include_str!("scripts/parts/shares.lua")),
+    ("-- include queue\n", include_str!("scripts/parts/queue.lua")),
+];
+
+const FENCE: &str = ":fence";
+const QUEUE: &str = ":line";
+const RESERVATION: &str = ":reserved";
+const RESULT: &str = ":result";
+
+/// The text of a script.
+pub(crate) struct Source {
+    text: &'static str,
+    /// The whole text and its hash. `redis::Script` could also load the script, but that takes three round trips and the right
+    /// `SCRIPT LOAD`, which nothing else needs.
+    whole: OnceLock<(String, redis::Script)>,
+}
+
+impl Source {
+    const fn new(text: &'static str) -> Source {
+        Source { text, whole: OnceLock::new() }
+    }
+
+    fn whole(&self) -> &(String, redis::Script) {
+        self.whole.get_or_init(|| {
+            // A copy of the sources may have CRLF line endings.
+            let with_lf = |text: &str| text.replace("\r\n", "\n");
+            let whole = PARTS.iter().fold(with_lf(self.text), |text, (mark, part)| text.replace(mark, &with_lf(part)));
+            let hashed = redis::Script::new(&whole);
+            (whole, hashed)
+        })
+    }
+
+    /// Runs the script by its hash. If the server doesn't know the script, it answers `NOSCRIPT`.
+    pub(crate) fn by_hash(&self) -> Eval<'_> {
+        Eval { command: "EVALSHA", script: self.whole().1.get_hash() }
+    }
+
+    /// Runs the script by its text. From then on, the server knows it by its hash, too.
+    pub(crate) fn by_text(&self) -> Eval<'_> {
+        Eval { command: "EVAL", script: &self.whole().0 }
+    }
+
+    /// The Redis command in this line of the script, counted from 1.
+    pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
+        let line = self.whole().0.lines().nth(line.checked_sub(1)?)?;
+        line.split_once("redis.call('")?.1.split_once('\'').map(|(command, _)| command)
+    }
+}
+
+/// The beginning of a command that runs a script.
+#[derive(Clone, Copy)]
+pub(crate) struct Eval<'a> {
+    command: &'static str,
+    script: &'a str,
+}
+
+impl Eval<'_> {
+    fn begin(self, keys: usize) -> Command {
+        Command::new(self.command).arg(self.script).number(keys as u64)
+    }
+}
+
+/// A script for one lock. Its keys are the lock and some helper keys. Its arguments are our value, and what the script needs beside it.
+pub(crate) struct Script {
+    pub(crate) source: Source,
+    /// How the names of the helper keys end.
+    helpers: &'static [&'static str],
+    /// Whether the script needs the key of the saved result, too.
+    has_result: fn(&Lock<'_>) -> bool,
+    /// Adds what follows the value.
+    arguments: fn(Command, &Lock<'_>, &Identity) -> Command,
+}
+
+impl Script {
+    pub(crate) fn command(&self, eval: Eval<'_>, name: &Name<'_>, lock: &Lock<'_>, identity: &Identity) -> Command {
+        let has_result = (self.has_result)(lock);
+        let mut command = eval.begin(1 + self.helpers.len() + usize::from(has_result)).name(name, "");
+        for helper in self.helpers {
+            command = command.name(name, helper);
+        }
+        if has_result {
+            command = command.name(name, RESULT);
+        }
+        (self.arguments)(command.value(lock), lock, identity)
+    }
+}
+
+/// Runs a command on the saved result of the lock with this name.
+pub(crate) fn on_result(command: &str, name: &Name<'_>) -> Command {
+    Command::new(command).name(name, RESULT)
+}
+
+/// Acquires several locks by `ACQUIRE_ALL`.
+pub(crate) fn acquire_all(
+    eval: Eval<'_>,
+    names: &[Name<'_>],
+    first: &Lock<'_>,
+    locks: &[Lock<'_>],
+    identity: &Identity,
+) -> Command {
+    // While a cluster moves a slot, each further key may be on another node than the rest. So only those are named that are needed.
+    let helpers = [
+        (FENCE, first.fenced),
+        (RESERVATION, pause(first) > 0 || first.mode.is_shared()),
+        (QUEUE, first.mode.is_shared()),
+    ];
+    let helpers = || helpers.iter().filter_map(|(helper, needed)| needed.then_some(*helper));
+    let result = names.iter().zip(locks).find(|(_, lock)| lock.idempotent);
+    let mut command = eval.begin(names.len() * (1 + helpers().count()) + usize::from(result.is_some()));
+    for helper in [""].into_iter().chain(helpers()) {
+        for name in names {
+            command = command.name(name, helper);
+        }
+    }
+    if let Some((name, _)) = result {
+        command = command.name(name, RESULT);
+    }
+    command = command.ttl_and_fence(first, identity).mode(first.mode);
+    command = command.number(pause(first)).number(u64::from(result.is_some()));
+    locks.iter().fold(command, Command::value)
+}
+
+/// Renews several exclusive locks by `RENEW_ALL`.
+pub(crate) fn renew_all<'a>(eval: Eval<'_>, name: impl Fn(&'a str) -> Name<'a>, locks: &[Lock<'a>]) -> Command {
+    let command = locks.iter().fold(eval.begin(locks.len()), |command, lock| command.name(&name(lock.key), ""));
+    locks.iter().fold(command, |command, lock| command.value(lock).number(millis(lock.ttl)))
+}
+
+/// Raises the last fencing tokens of locks by `RAISE`.
+pub(crate) fn raise(eval: Eval<'_>, names: &[Name<'_>], token: FencingToken) -> Command {
+    let command = names.iter().fold(eval.begin(names.len()), |command, name| command.name(name, FENCE));
+    command.number(token.get())
+}
+
+impl Command {
+    /// Adds how long a lock lasts, and which fencing token it needs.
+    fn ttl_and_fence(self, lock: &Lock<'_>, identity: &Identity) -> Command {
+        self.number(millis(lock.ttl)).number(u64::from(lock.fenced)).number(identity.highest_fence())
+    }
+
+    /// Adds what a call has to save, and for how long.
+    fn result(self, save: Save<'_>) -> Command {
+        self.arg(save.result).number(millis(save.keep))
+    }
+
+    /// Adds a mode as the scripts know it.
+    fn mode(self, mode: LockMode) -> Command {
+        match mode {
+            LockMode::Exclusive => self.arg(""),
+            LockMode::Read => self.arg("r"),
+            LockMode::Permits(permits) => self.arg(&format!("p{permits}")),
+        }
+    }
+}
+
+/// How long the pause before the next try may last. 0 if the caller doesn't try again, or goes on to the queue.
+fn pause(lock: &Lock<'_>) -> u64 {
+    lock.next_try.filter(|pause| !pause.is_zero()).map_or(0, |pause| millis(pause.min(PATIENCE)))
+}
+
+/// Redis refuses an expiry of zero, and a renewal of zero would delete the key. The options of a lock keep its ttl far above.
+pub(crate) fn millis(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_are_whole() {
+        let scripts = [&ACQUIRE, &SHARE, &WAIT, &RELEASE, &RENEW_SHARE, &FREE].map(|script| &script.source);
+        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &RAISE]) {
+            assert!(!source.whole().0.contains("-- include"), "{}", source.whole().0);
+        }
+    }
+
+    #[test]
+    fn crlf_gives_the_same_script() {
+        let crlf: String = ACQUIRE_ALL.text.lines().flat_map(|line| [line, "\r\n"]).collect();
+        assert_eq!(Source::new(crlf.leak()).whole().0, ACQUIRE_ALL.whole().0);
+    }
+
+    #[test]
+    fn a_line_names_its_command() {
+        let line = RELEASE.source.whole().0.lines().position(|line| line.contains("'DEL'")).unwrap();
+        assert_eq!(RELEASE.source.command_of_line(line + 1), Some("DEL"));
+        assert_eq!(RELEASE.source.command_of_line(1), None);
+        assert_eq!(RELEASE.source.command_of_line(0), None);
+    }
+
+    #[test]
+    fn scripts_have_the_same_constants() {
+        let patience = format!("local PATIENCE, CLAIM = {}, ", PATIENCE.as_millis());
+        assert!(WAIT.source.whole().0.contains(&patience), "{patience}");
+        let step = format!("local STEP = {}\n", FencingToken::STEP);
+        assert!(WAIT.source.whole().0.contains(&step), "{step}");
+    }
+}

@@ -1,0 +1,96 @@
+//! How a lock is stored in Redis: its name and its value. Programs in other languages read and write the same.
+
+use std::borrow::Cow;
+
+use super::command::Command;
+use crate::store::{Lock, LockMode};
+
+/// The value of a lock: `<token>/<owner>`.
+///
+/// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a `+` to such a value while others wait. So its
+/// holder sees whether it has to look for a queue when it releases the lock.
+#[derive(Clone, Copy)]
+pub(crate) struct Value<'a>(pub(crate) &'a Lock<'a>);
+
+impl Value<'_> {
+    /// Whether the value says if others wait.
+    pub(crate) fn has_sign(self) -> bool {
+        self.0.mode == LockMode::Exclusive && !self.0.waits
+    }
+
+    fn parts(&self) -> [&str; 4] {
+        [self.0.token, "/", self.0.owner, if self.has_sign() { "/" } else { "" }]
+    }
+
+    /// Whether this is what was found in Redis, or the beginning of it.
+    pub(crate) fn is_found_in(self, text: &str) -> bool {
+        text.strip_prefix(self.0.token).is_some_and(|rest| rest.starts_with('/'))
+    }
+}
+
+/// The name of a lock in Redis: `<prefix>{<key>}`. The text between the braces decides on the cluster slot, also for the lock's helper keys.
+pub(crate) struct Name<'a> {
+    pub(crate) prefix: &'a str,
+    /// Encoded by `encode_hash_tag`, so it contains no `}`.
+    pub(crate) key: Cow<'a, str>,
+}
+
+impl Command {
+    /// Adds the name of a lock, or with the `ending` that of a helper key.
+    pub(crate) fn name(self, name: &Name<'_>, ending: &str) -> Command {
+        self.joined(&[name.prefix, "{", &name.key, "}", ending])
+    }
+
+    /// Adds the value of a lock.
+    pub(crate) fn value(self, lock: &Lock<'_>) -> Command {
+        self.joined(&Value(lock).parts())
+    }
+}
+
+/// The owner's name in a value of ours. Of another program's value, this is as much as fits into a message.
+pub(crate) fn owner(value: &str) -> String {
+    match value.split_at_checked(36) {
+        Some((token, rest)) if uuid::Uuid::try_parse(token).is_ok() => {
+            let owner = rest.split_once('/').map_or(rest, |(_, owner)| owner);
+            owner.strip_suffix("/+").or(owner.strip_suffix('/')).unwrap_or(owner).to_owned()
+        }
+        _ => value.chars().take(64).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{Value, owner};
+    use crate::store::{Lock, LockMode};
+
+    const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
+
+    #[test]
+    fn the_holder_is_named_by_its_label() {
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121"), "web-1/3121");
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/"), "web-1/3121");
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121/+"), "web-1/3121");
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e.12/web-1/3121/"), "web-1/3121");
+        assert_eq!(owner("0f8fad5b-d9cb-469f-a165-70867728950e/c/c++"), "c/c++");
+        assert_eq!(owner("locked-by-a-python-script"), "locked-by-a-python-script");
+        assert_eq!(owner(&"x".repeat(100)).len(), 64);
+    }
+
+    #[test]
+    fn only_an_exclusive_lock_whose_caller_does_not_wait_has_a_slash_at_its_end() {
+        let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
+        let value = |lock: Lock<'_>| Value(&lock).parts().concat();
+        assert_eq!(value(lock), format!("{TOKEN}/test/"));
+        assert_eq!(value(Lock { waits: true, ..lock }), format!("{TOKEN}/test"));
+        assert_eq!(value(Lock { mode: LockMode::Read, ..lock }), format!("{TOKEN}/test"));
+    }
+
+    #[test]
+    fn a_value_is_recognised_by_its_token() {
+        let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
+        assert!(Value(&lock).is_found_in(&format!("{TOKEN}/test/+")));
+        assert!(!Value(&lock).is_found_in(&format!("{TOKEN}.2/test/")), "this is another attempt's");
+    }
+}

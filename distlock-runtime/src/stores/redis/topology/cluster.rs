@@ -1,0 +1,297 @@
+//! The nodes of a Redis Cluster. Each lock is on the node that has its slot.
+//!
+//! The `redis` crate also has connections to clusters, but one task drives them for all nodes. While that task connects to one node again,
+//! commands to all others wait, also renewals.
+
+mod redirects;
+mod topology;
+mod view;
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crc::{CRC_16_XMODEM, Crc};
+use futures_util::future::{Either, join_all, select};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use self::redirects::{Redirect, Redirects};
+pub(crate) use self::topology::Access;
+use self::topology::{GRACE, Topology};
+use self::view::SLOTS;
+use super::part::Part;
+use super::server::Server;
+use super::store::Servers;
+use crate::FencingToken;
+use crate::key::encode_hash_tag;
+use crate::store::{Answer, Boxed, Lock, Released, Renewed, StoreError};
+use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::transport::connection::{Connection, time_to_connect};
+use crate::stores::waiting::Reply;
+use crate::stores::wakeups::Wakeups;
+
+/// A cluster.
+pub(crate) struct Cluster {
+    topology: Arc<Topology>,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.topology.describe())
+    }
+}
+
+/// The slot of a lock and of its helper keys. The text between the braces of their names decides on it, and that is the lock's key.
+fn slot(key: &str) -> u16 {
+    const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+    CRC.checksum(encode_hash_tag(key).as_bytes()) % SLOTS
+}
+
+impl Cluster {
+    pub(crate) fn new(access: Access) -> Cluster {
+        Cluster { topology: Arc::new(Topology::new(access)) }
+    }
+
+    /// Sends each node the request for its locks. If a node names another one for a lock, the lock is asked for alone. So a failing node
+    /// delays no answers about the locks of others.
+    async fn ask_nodes<T: Send>(
+        &self,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, T>,
+        all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
+        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
+    ) {
+        let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
+            let mut alone = Vec::new();
+            match node {
+                Some(node) => {
+                    let redirected = Mutex::new(Vec::new());
+                    let heard = |index, outcome: Result<T, StoreError>| {
+                        if outcome.as_ref().is_err_and(StoreError::is_transient) {
+                            self.topology.hurry();
+                        }
+                        if outcome.as_ref().err().and_then(Redirect::of).is_some() {
+                            redirected.lock().unwrap_or_else(PoisonError::into_inner).push(index);
+                        } else {
+                            answer(part.place(index), outcome);
+                        }
+                    };
+                    all(&node, &part.locks, &heard).await;
+                    alone.extend(redirected.into_inner().unwrap_or_else(PoisonError::into_inner));
+                }
+                None => alone.extend(0..part.locks.len()),
+            }
+            let alone = alone.iter().filter_map(|index| Some((*index, part.locks.get(*index)?)));
+            join_all(alone.map(async |(index, lock)| answer(part.place(index), one(self, lock).await))).await;
+        });
+        join_all(parts).await;
+    }
+
+    /// Divides locks by their nodes. Some nodes may be unknown.
+    fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
+        let mut nodes: Vec<(Option<Arc<Server>>, Part<'a>)> = Vec::new();
+        for (place, lock) in locks.iter().enumerate() {
+            let owner = self.topology.trusted_owner(slot(lock.key));
+            let is_same =
+                |node: &Option<Arc<Server>>| node.as_ref().map(Arc::as_ptr) == owner.as_ref().map(Arc::as_ptr);
+            if let Some((_, part)) = nodes.iter_mut().find(|(node, _)| is_same(node)) {
+                part.push(place, *lock);
+            } else {
+                let mut part = Part::default();
+                part.push(place, *lock);
+                nodes.push((owner, part));
+            }
+        }
+        nodes
+    }
+
+    async fn redirects(&self, locks: &[Lock<'_>], timeout: Duration) -> Result<Redirects<'_>, StoreError> {
+        match locks.first() {
+            Some(lock) => Redirects::begin(&self.topology, slot(lock.key), lock.timeout, timeout).await,
+            None => Err(StoreError::permanent("no lock was asked for")),
+        }
+    }
+
+    async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock))).await
+    }
+
+    /// Asks the node that has the slot of a lock.
+    async fn ask_owner<T>(
+        &self,
+        lock: &Lock<'_>,
+        ask: for<'a> fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
+        loop {
+            match ask(redirects.node(), &redirects.in_time(lock)).await {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
+    }
+}
+
+impl Servers for Cluster {
+    fn slot(&self, key: &str) -> u16 {
+        slot(key)
+    }
+
+    /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
+    /// other nodes, and the node may soon have a successor.
+    async fn connect(&self) -> Result<(), StoreError> {
+        self.topology.connect().await?;
+        let mut tries = JoinSet::new();
+        for node in self.topology.owners() {
+            tries.spawn(async move { node.connect().await });
+        }
+        let (mut until, mut failure) = (None, None);
+        while let Some(tried) = next_of(&mut tries, until).await {
+            match tried {
+                Ok(()) => until = until.or_else(|| Some(Instant::now() + GRACE)),
+                Err(error) => failure = Some(error),
+            }
+        }
+        tries.detach_all();
+        failure.filter(|_| until.is_none()).map_or(Ok(()), Err)
+    }
+
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Result<Reply, StoreError> {
+        let mut redirects = self.redirects(locks, time_to_connect(locks, self.topology.connect_timeout())).await?;
+        loop {
+            let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
+            let reply = redirects.node().acquire(&in_time, ask, over).await;
+            if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
+                && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
+                && let Ok(Some(result)) = self.result(lock).await
+            {
+                // A request that names one key has an answer also while the slot moves.
+                return Ok(Reply::Done(result));
+            }
+            match reply {
+                Err(error) if redirects.follow(&error).await => {}
+                reply => return redirects.end(reply),
+            }
+        }
+    }
+
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        self.ask_nodes(
+            locks,
+            answer,
+            |node, locks, answer| Box::pin(node.renew(locks, answer)),
+            |cluster, lock| Box::pin(cluster.renew_one(lock)),
+        )
+        .await;
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        match locks {
+            [lock] => answer(0, self.release_one(lock).await),
+            _ => {
+                self.ask_nodes(
+                    locks,
+                    answer,
+                    |node, locks, answer| Box::pin(node.release(locks, answer)),
+                    |cluster, lock| Box::pin(cluster.release_one(lock)),
+                )
+                .await;
+            }
+        }
+    }
+
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
+        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
+        loop {
+            let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
+            // A result has to be saved first, so its release waits until one node has all keys.
+            if let (Some(Redirect::TryAgain), None) = (answer.as_ref().err().and_then(Redirect::of), lock.save) {
+                answer = redirects.node().release_alone(&redirects.in_time(lock)).await;
+            }
+            match answer {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
+    }
+
+    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.mint(lock))).await
+    }
+
+    async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.result(lock))).await
+    }
+
+    async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.forget(lock))).await
+    }
+
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
+        let mut redirects = self.redirects(locks, self.topology.connect_timeout()).await?;
+        let raised = loop {
+            let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
+            match redirects.node().raise(&in_time, token).await {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => break redirects.end(answer)?,
+            }
+        };
+        let address = redirects.node().address();
+        let apart = || format!("the clock of {address} is more than a day behind that of another node; set both right");
+        if raised { Ok(()) } else { Err(StoreError::transient(apart())) }
+    }
+
+    /// Subscribes at one node, because nodes pass messages on to each other. Another node takes its place when it has no slots any more or stops
+    /// answering. The connection alone wouldn't show either of these.
+    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        loop {
+            let node = match self.topology.answering().await {
+                Ok(node) => node,
+                Err(error) => return error,
+            };
+            let is_lost = pin!(self.topology.is_lost(&node));
+            if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), is_lost).await {
+                return error;
+            }
+        }
+    }
+
+    async fn run_in_background(&self) {
+        self.topology.watch().await;
+    }
+}
+
+/// The next outcome. Nothing after the last one, or when the time is over.
+async fn next_of<T: 'static>(tries: &mut JoinSet<T>, until: Option<Instant>) -> Option<T> {
+    let next = async {
+        loop {
+            match tries.join_next().await {
+                Some(Ok(outcome)) => return Some(outcome),
+                Some(Err(_)) => {}
+                None => return None,
+            }
+        }
+    };
+    match until {
+        Some(until) => timeout_at(until, next).await.ok().flatten(),
+        None => next.await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::slot;
+
+    /// Measured with `CLUSTER KEYSLOT` of Redis 7.0.15, on `lock:{..}`.
+    #[test]
+    fn slots_are_those_of_the_server() {
+        assert_eq!((slot("order:42"), slot("a}b{c")), (8691, 3912));
+    }
+}

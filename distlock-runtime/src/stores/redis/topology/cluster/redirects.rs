@@ -1,0 +1,177 @@
+//! Follows what nodes say about where a slot is.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::{ErrorKind, RedisError, ServerErrorKind};
+
+use super::topology::Topology;
+use crate::clock::Time;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::protocol::errors::is_non_local;
+use crate::stores::redis::topology::server::Server;
+
+/// How often a command follows redirects without a pause. Usually one is enough. But two nodes may name each other for a moment.
+const MOST_HASTY: u32 = 4;
+
+/// How many redirects a command follows.
+const MOST: u32 = 100;
+
+/// The redirects of one command.
+pub(super) struct Redirects<'a> {
+    topology: &'a Topology,
+    slot: u16,
+    node: Arc<Server>,
+    followed: u32,
+    /// Whether an earlier node may have carried out the command, though its answer doesn't say so.
+    may_be_done: bool,
+    /// When the time for an answer is over.
+    until: Time,
+}
+
+/// What a node says about where to send a command.
+pub(super) enum Redirect {
+    /// Another node has the slot now.
+    Moved(Address),
+    /// The slot is being moved to another node, which may have the keys of the command already.
+    Ask(Address),
+    /// The slot is being moved, and each of the two nodes has some keys of the command.
+    TryAgain,
+    /// No node has the slot, or the cluster has no majority.
+    Down,
+}
+
+impl Redirect {
+    pub(super) fn of(error: &StoreError) -> Option<Redirect> {
+        let error: &RedisError = error.source()?.downcast_ref()?;
+        let address = || error.redirect_node().and_then(|(address, _)| Address::parse(address));
+        match error.kind() {
+            ErrorKind::Server(ServerErrorKind::Moved) => address().map(Redirect::Moved),
+            ErrorKind::Server(ServerErrorKind::Ask) => address().map(Redirect::Ask),
+            ErrorKind::Server(ServerErrorKind::TryAgain) => Some(Redirect::TryAgain),
+            ErrorKind::Server(ServerErrorKind::ClusterDown | ServerErrorKind::MasterDown) => Some(Redirect::Down),
+            _ if is_non_local(error) => Some(Redirect::TryAgain),
+            _ => None,
+        }
+    }
+}
+
+impl<'a> Redirects<'a> {
+    /// Finds the first node for a command, within `search`. The time for an answer begins after that.
+    pub(super) async fn begin(
+        topology: &'a Topology,
+        slot: u16,
+        timeout: Duration,
+        search: Duration,
+    ) -> Result<Redirects<'a>, StoreError> {
+        let node = topology.owner(slot, search).await?;
+        let until = Time::now().saturating_add(timeout);
+        Ok(Redirects { topology, slot, node, followed: 0, may_be_done: false, until })
+    }
+
+    /// The same for a command whose timeout includes the search.
+    pub(super) async fn within(
+        topology: &'a Topology,
+        slot: u16,
+        timeout: Duration,
+    ) -> Result<Redirects<'a>, StoreError> {
+        let until = Time::now().saturating_add(timeout);
+        Ok(Redirects { until, ..Redirects::begin(topology, slot, timeout, timeout).await? })
+    }
+
+    /// The node to send the command to.
+    pub(super) fn node(&self) -> &Server {
+        &self.node
+    }
+
+    /// The lock with what is left of its timeout.
+    pub(super) fn in_time<'l>(&self, lock: &Lock<'l>) -> Lock<'l> {
+        Lock { timeout: self.left(), ..*lock }
+    }
+
+    /// Takes in an error. Says whether to send the command again, which then goes to another [`node`](Self::node).
+    pub(super) async fn follow(&mut self, error: &StoreError) -> bool {
+        self.may_be_done |= error.is_unanswered();
+        let Some(redirect) = Redirect::of(error) else {
+            if error.is_transient() {
+                self.topology.hurry();
+            }
+            return false;
+        };
+        self.followed += 1;
+        let next = match redirect {
+            Redirect::Moved(address) => self.moved(address).await,
+            Redirect::Ask(address) => match self.known(address).await {
+                Ok(address) => self.topology.node(&address).map(|node| Arc::new(node.asking())),
+                Err(error) => Err(error),
+            },
+            Redirect::TryAgain => self.after(Duration::from_millis(fastrand::u64(5..20))).await,
+            Redirect::Down => {
+                self.topology.hurry();
+                self.after(Duration::from_millis(fastrand::u64(50..100))).await
+            }
+        };
+        let Ok(next) = next else { return false };
+        self.node = next;
+        if self.followed > MOST_HASTY {
+            tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
+        }
+        self.followed <= MOST && !self.left().is_zero()
+    }
+
+    async fn moved(&self, address: Address) -> Result<Arc<Server>, StoreError> {
+        self.topology.move_slot(self.slot, &self.known(address).await?)
+    }
+
+    /// The address that a node names, if the other nodes know it, too. A node that has joined another cluster names nodes of that one.
+    async fn known(&self, address: Address) -> Result<Address, StoreError> {
+        let address = self.completed(address);
+        if self.topology.knows(&address) {
+            return Ok(address);
+        }
+        self.topology.ask_all(Duration::ZERO, self.left()).await?;
+        let stranger = || StoreError::transient(format!("{address} is no node of the cluster"));
+        if self.topology.knows(&address) { Ok(address) } else { Err(stranger()) }
+    }
+
+    /// The final answer. If an earlier node may have carried out the command, an error says so.
+    pub(super) fn end<T>(&self, answer: Result<T, StoreError>) -> Result<T, StoreError> {
+        answer.map_err(|error| {
+            let index = error.index();
+            let error = match Redirect::of(&error) {
+                Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(format!(
+                    "slot {} is on its way from one node of the cluster to another, and what is asked for may be on both: {error}",
+                    self.slot
+                )),
+                Some(Redirect::Moved(address)) => StoreError::transient(format!(
+                    "{} says that slot {} of the cluster is at {address}, which says otherwise",
+                    self.node.address(),
+                    self.slot
+                )),
+                _ => error,
+            };
+            if self.may_be_done { error.after_unanswered().at(index) } else { error }
+        })
+    }
+
+    async fn after(&mut self, pause: Duration) -> Result<Arc<Server>, StoreError> {
+        // This state passes by itself, so only time limits the number of tries.
+        self.followed = 0;
+        tokio::time::sleep(pause.min(self.left())).await;
+        self.topology.owner(self.slot, self.left()).await
+    }
+
+    /// A node that doesn't know its own address leaves it out. Then the address is the one that we have asked.
+    fn completed(&self, mut address: Address) -> Address {
+        if address.host.is_empty() {
+            address.host = Address::parse(self.node.address()).map(|own| own.host).unwrap_or_default();
+        }
+        address
+    }
+
+    fn left(&self) -> Duration {
+        self.until.saturating_since(Time::now())
+    }
+}

@@ -1,0 +1,179 @@
+//! The nodes of a cluster, and the slots that each of them has.
+
+mod discovery;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use redis::{Client, ConnectionInfo};
+use tokio::sync::{Mutex, Notify};
+
+use super::view::{Map, View, ids_of};
+use crate::clock::Time;
+use crate::store::StoreError;
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::topology::server::Server;
+use crate::stores::redis::transport::connector::{Setup, Target};
+
+/// If nodes haven't been asked for this long, the process was paused, and other nodes may have the slots by now.
+const OVERDUE: Duration = Duration::from_secs(3);
+
+/// For how long to wait for the other nodes once one has answered. This passes only if one of them is silent.
+pub(super) const GRACE: Duration = Duration::from_millis(250);
+
+/// When to forget a node that no other node knows any more. Whatever was under way there is over by then.
+const GONE: Duration = Duration::from_secs(60);
+
+/// How to connect to the nodes of a cluster.
+pub(crate) struct Access {
+    pub(crate) seeds: Vec<Address>,
+    /// The settings of all connections. Its address doesn't matter.
+    pub(crate) like: ConnectionInfo,
+    pub(crate) setup: Setup,
+}
+
+/// What is known of a cluster.
+pub(super) struct Topology {
+    access: Access,
+    state: RwLock<State>,
+    /// When the nodes were last asked, in nanoseconds.
+    asked: AtomicU64,
+    /// Held by the caller that asks the nodes.
+    asking: Mutex<()>,
+    /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the nodes.
+    urgent: Mutex<()>,
+    hurry: Notify,
+}
+
+struct State {
+    map: Map,
+    nodes: HashMap<Address, Node>,
+    /// The ids of the nodes. They tell this cluster from others.
+    ids: BTreeSet<String>,
+    /// The addresses of all nodes, also of those without slots.
+    addresses: HashSet<Address>,
+}
+
+struct Node {
+    server: Arc<Server>,
+    /// When another node last named it.
+    known: Time,
+}
+
+impl Topology {
+    pub(super) fn new(access: Access) -> Topology {
+        let state = RwLock::new(State {
+            map: Map::new(),
+            nodes: HashMap::new(),
+            ids: BTreeSet::new(),
+            addresses: HashSet::new(),
+        });
+        let (asking, urgent) = (Mutex::new(()), Mutex::new(()));
+        Topology { access, state, asked: AtomicU64::new(0), asking, urgent, hurry: Notify::new() }
+    }
+
+    pub(super) fn connect_timeout(&self) -> Duration {
+        self.access.setup.connect_timeout
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let seeds: Vec<_> = self.access.seeds.iter().map(Address::to_string).collect();
+        format!("the cluster of {}", seeds.join(", "))
+    }
+
+    /// The node that has a slot, unless that is unknown or may be out of date.
+    pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
+        if self.since_asked() >= OVERDUE { None } else { self.known_owner(slot) }
+    }
+
+    fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
+        let state = self.read();
+        state.nodes.get(state.map.owner(slot)?).map(|node| node.server.clone())
+    }
+
+    /// Whether a node has this address, as far as it is known.
+    pub(super) fn knows(&self, address: &Address) -> bool {
+        self.read().addresses.contains(address)
+    }
+
+    /// The nodes that have slots.
+    pub(super) fn owners(&self) -> Vec<Arc<Server>> {
+        let state = self.read();
+        let owners = state.map.owners().into_iter().filter_map(|address| state.nodes.get(address));
+        owners.map(|node| node.server.clone()).collect()
+    }
+
+    /// The node at an address that another node names.
+    pub(super) fn node(&self, address: &Address) -> Result<Arc<Server>, StoreError> {
+        if let Some(node) = self.read().nodes.get(address) {
+            return Ok(node.server.clone());
+        }
+        self.write().node(address, &self.access)
+    }
+
+    /// Notes that another node has a slot now.
+    pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Result<Arc<Server>, StoreError> {
+        let mut state = self.write();
+        let node = state.node(address, &self.access)?;
+        state.map.move_slot(slot, address);
+        Ok(node)
+    }
+
+    /// Has the nodes asked soon. Something has failed, perhaps because another node has taken over.
+    pub(super) fn hurry(&self) {
+        self.hurry.notify_one();
+    }
+
+    /// Takes in what nodes have said, either about the same cluster as before or about a new one.
+    fn take(&self, views: &[View], is_new: bool) {
+        let (now, mut state) = (Time::now(), self.write());
+        if is_new {
+            state.map = Map::new();
+        }
+        state.map.take(views);
+        state.ids = ids_of(views);
+        state.addresses = views.iter().flat_map(|view| view.nodes.iter().cloned()).collect();
+        for address in views.iter().flat_map(|view| view.claims.iter().map(|claim| &claim.address)) {
+            // If the address can't be used, the caller that needs the node gets the error.
+            let _ = state.node(address, &self.access);
+        }
+        for address in views.iter().flat_map(|view| &view.nodes) {
+            if let Some(node) = state.nodes.get_mut(address) {
+                node.known = now;
+            }
+        }
+        state.nodes.retain(|_, node| now.saturating_since(node.known) < GONE);
+    }
+
+    fn since_asked(&self) -> Duration {
+        Time::now().saturating_since(self.asked())
+    }
+
+    fn asked(&self) -> Time {
+        Time::from_nanos(self.asked.load(Ordering::Relaxed))
+    }
+
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> std::sync::RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn node(&mut self, address: &Address, access: &Access) -> Result<Arc<Server>, StoreError> {
+        if let Some(node) = self.nodes.get(address) {
+            return Ok(node.server.clone());
+        }
+        let client: Client = address.client(&access.like).map_err(|error| {
+            StoreError::permanent(format!("{address}, which is a node of the cluster, can't be used: {error}"))
+        })?;
+        let server = Arc::new(Server::new(Target::Node(Arc::new(client)), &access.setup));
+        self.nodes.insert(address.clone(), Node { server: server.clone(), known: Time::now() });
+        Ok(server)
+    }
+}

@@ -1,0 +1,226 @@
+//! Asks nodes what they know of the cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{GRACE, Topology};
+use crate::clock::Time;
+use crate::store::StoreError;
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
+use crate::stores::redis::topology::server::Server;
+
+/// How often some of the nodes are asked what they know of the cluster.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The shortest time between two questions that follow on failures.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// How many nodes are asked if nothing has failed.
+const SAMPLE: usize = 5;
+
+/// How long to wait for another caller that asks.
+const TURN: Duration = Duration::from_millis(500);
+
+impl Topology {
+    /// Finds the nodes of the cluster.
+    pub(in crate::stores::redis::topology::cluster) async fn connect(&self) -> Result<(), StoreError> {
+        self.ask_all(PAUSE, self.connect_timeout()).await
+    }
+
+    /// Returns the node that has a slot. If none is known, or if that may be out of date, it asks the nodes first, within `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// If it fails, nothing was sent to the node.
+    pub(in crate::stores::redis::topology::cluster) async fn owner(
+        &self,
+        slot: u16,
+        timeout: Duration,
+    ) -> Result<Arc<Server>, StoreError> {
+        match self.trusted_owner(slot) {
+            Some(owner) => Ok(owner),
+            None => Box::pin(self.owner_after_asking(slot, timeout)).await,
+        }
+    }
+
+    async fn owner_after_asking(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>, StoreError> {
+        self.ask_all(PAUSE, timeout).await?;
+        let nobody = || format!("of {}, no node is known to have slot {slot}", self.describe());
+        self.known_owner(slot).ok_or_else(|| StoreError::transient(nobody()))
+    }
+
+    /// The first node with slots that answers.
+    pub(in crate::stores::redis::topology::cluster) async fn answering(&self) -> Result<Arc<Server>, StoreError> {
+        let mut answers = JoinSet::new();
+        for node in self.owners() {
+            answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
+        }
+        let mut failure = StoreError::transient(format!("of {}, no node is known to have slots", self.describe()));
+        while let Some(answer) = answers.join_next().await {
+            match answer {
+                Ok(Ok(node)) => return Ok(node),
+                Ok(Err(error)) => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns when a node has no slots any more, or doesn't answer.
+    pub(in crate::stores::redis::topology::cluster) async fn is_lost(&self, node: &Arc<Server>) {
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
+            if !has_slots || node.cluster(PERIOD).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Asks the nodes again and again.
+    pub(in crate::stores::redis::topology::cluster) async fn watch(&self) {
+        loop {
+            let hurried = timeout(PERIOD, self.hurry.notified()).await.is_ok();
+            if hurried {
+                tokio::time::sleep(PAUSE.saturating_sub(self.since_asked())).await;
+            } else if self.since_asked() < PERIOD * 3 / 4 {
+                continue;
+            }
+            let most = if hurried { usize::MAX } else { SAMPLE };
+            if self.refresh(most, PAUSE, self.connect_timeout()).await.is_err() {
+                // Callers that need a node get the error themselves. The pause keeps us from asking without end while many commands fail.
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Asks all nodes, unless somebody did so less than `age` ago.
+    pub(in crate::stores::redis::topology::cluster) async fn ask_all(
+        &self,
+        age: Duration,
+        within: Duration,
+    ) -> Result<(), StoreError> {
+        let late = |_| StoreError::transient(format!("{} could not be found out about in time", self.describe()));
+        timeout(within, self.refresh(usize::MAX, age, within)).await.map_err(late)?
+    }
+
+    /// Asks up to `most` nodes, unless somebody did so less than `age` ago.
+    async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Result<(), StoreError> {
+        let called = Time::now();
+        let is_done = || self.asked().saturating_add(age) >= called;
+        if is_done() {
+            return Ok(());
+        }
+        // The caller that asks may be on a runtime that is blocked, so the others don't wait for it for ever. When they have waited long enough,
+        // one of them asks, too.
+        let turn = timeout(TURN, self.asking.lock()).await;
+        let _urgent = if turn.is_err() && !is_done() { Some(self.urgent.lock().await) } else { None };
+        if is_done() {
+            return Ok(());
+        }
+        let (begin, until) = (Time::now(), Instant::now() + within);
+        let mut answers = self.ask(self.some_nodes(most), until).await;
+        let ids = self.read().ids.clone();
+        answers.views = of_one_cluster(answers.views, &ids);
+        let mut is_new = false;
+        if !answers.has_claims() {
+            // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
+            let seeds = self.access.seeds.iter().map(|seed| Ok((seed.clone(), self.node(seed)?)));
+            let until = until.max(Instant::now() + within / 2);
+            answers = self.ask(seeds.collect::<Result<Vec<_>, StoreError>>()?, until).await;
+            let of_known = of_one_cluster(answers.views.clone(), &ids);
+            is_new = of_known.is_empty();
+            answers.views = if is_new { of_one_cluster(answers.views, &BTreeSet::new()) } else { of_known };
+        }
+        if !answers.has_claims() {
+            return Err(answers.explain(self));
+        }
+        self.take(&answers.views, is_new);
+        self.asked.fetch_max(begin.as_nanos(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns up to `most` nodes, in random order.
+    fn some_nodes(&self, most: usize) -> Vec<(Address, Arc<Server>)> {
+        let mut nodes: Vec<_> = {
+            let state = self.read();
+            state.nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect()
+        };
+        fastrand::shuffle(&mut nodes);
+        nodes.truncate(most);
+        nodes
+    }
+
+    async fn ask(&self, nodes: Vec<(Address, Arc<Server>)>, mut until: Instant) -> Answers {
+        let mut questions = JoinSet::new();
+        for (address, node) in nodes {
+            questions.spawn(async move {
+                let left = until.saturating_duration_since(Instant::now());
+                (address, node.cluster(left).await)
+            });
+        }
+        let mut answers = Answers { views: Vec::new(), failures: Vec::new() };
+        while let Ok(Some(answer)) = timeout_at(until, questions.join_next()).await {
+            match answer {
+                Ok((address, Ok((nodes, slots)))) => {
+                    answers.views.push(View::read(&nodes, &slots, &address));
+                    until = until.min(Instant::now() + GRACE);
+                }
+                Ok((_, Err(error))) => answers.failures.push(error),
+                Err(_) => {}
+            }
+        }
+        answers
+    }
+}
+
+impl Server {
+    /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
+    async fn cluster(&self, timeout: Duration) -> Result<(String, Value), StoreError> {
+        let connection = self.connection(timeout).await?;
+        let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
+        let answers = connection.send_all(&questions, timeout).await.map_err(|error| connection.explain(error))?;
+        let answers: Result<Vec<Value>, RedisError> = answers.into_iter().collect();
+        let mut answers = answers.map_err(|error| connection.explain(error))?.into_iter();
+        let nodes = connection.text(&answers.next().unwrap_or(Value::Nil))?;
+        Ok((nodes, answers.next().unwrap_or(Value::Nil)))
+    }
+}
+
+/// What nodes have answered.
+struct Answers {
+    views: Vec<View>,
+    failures: Vec<StoreError>,
+}
+
+impl Answers {
+    fn has_claims(&self) -> bool {
+        self.views.iter().any(|view| !view.claims.is_empty())
+    }
+
+    fn explain(self, topology: &Topology) -> StoreError {
+        let Answers { views, failures } = self;
+        let mut reasons: Vec<String> = failures.iter().map(StoreError::to_string).collect();
+        if !views.is_empty() {
+            reasons.push("nobody has any slots yet".to_owned());
+        }
+        if reasons.is_empty() {
+            reasons.push("none of them answered in time".to_owned());
+        }
+        reasons.dedup();
+        let text = format!("{} can't be found out about: {}", topology.describe(), reasons.join("; "));
+        if views.is_empty() && !failures.is_empty() && failures.iter().all(|failure| !failure.is_transient()) {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        }
+    }
+}

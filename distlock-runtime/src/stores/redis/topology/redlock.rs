@@ -1,0 +1,280 @@
+//! Locks on several independent servers. A lock is held if a majority of the servers has granted it, in time.
+//!
+//! The algorithm is that of <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>. All servers are asked at once, and a call
+//! ends as soon as a majority has answered. What a failed attempt has set is freed at once. If a server doesn't answer, the store says that
+//! the lock isn't settled, and distlock releases it again.
+
+mod ask;
+mod node;
+mod placement;
+mod quorum;
+mod request;
+mod round;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::node::Node;
+use self::placement::Placements;
+use self::quorum::{Attempts, Count, Tally, Verdict};
+use self::request::Request;
+use self::round::{Ready, Round};
+use super::server::Server;
+use crate::FencingToken;
+use crate::store::{
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError, Unsupported,
+};
+use crate::stores::redis::protocol::identity::Identity;
+
+/// For how long to wait for the other servers when a majority is connected.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// The most servers that there may be. Each has a bit in [`placement`].
+pub(crate) const MOST_SERVERS: usize = 64;
+
+/// Keeps locks on several independent servers.
+pub(crate) struct Redlock {
+    nodes: Arc<[Arc<Node>]>,
+    placements: Placements,
+    identity: Arc<Identity>,
+}
+
+impl fmt::Debug for Redlock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Redlock over ")?;
+        f.debug_list().entries(self.nodes.iter()).finish()
+    }
+}
+
+impl Redlock {
+    pub(crate) fn new(servers: Vec<Server>, identity: Arc<Identity>) -> Redlock {
+        let placements = Placements::new(servers.len());
+        Redlock { nodes: servers.into_iter().map(|server| Arc::new(Node::new(server))).collect(), placements, identity }
+    }
+
+    /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
+    async fn connect(&self) -> Result<(), StoreError> {
+        let mut round = Round::with_all(&self.nodes, |_| true, |_, node, _| ask::connect(node));
+        let mut count = Count::new(self.nodes.len());
+        while count.verdict() != Verdict::Yes {
+            match round.next().await {
+                Some((node, answer)) => count.add(node, answer.map(|()| true)),
+                None => return Err(count.unanswered(&self.nodes).nothing_done()),
+            }
+        }
+        let rest = async { while round.next().await.is_some() {} };
+        let _ = tokio::time::timeout(GRACE, rest).await;
+        Ok(())
+    }
+
+    /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
+    async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
+        let (requests, earlier) = Request::begin(&self.placements, locks);
+        let ask = |place, node, ready| ask::acquire(place, node, (requests.clone(), earlier.clone()), ready);
+        let mut round = Round::begin(&self.nodes, |_| true, ask);
+        let mut attempts = Attempts::new(Count::new(self.nodes.len()));
+        while attempts.verdict() == Verdict::Open {
+            match round.next().await {
+                Some((node, answer)) => attempts.add(node, answer),
+                None if attempts.wants_more() && round.ask_deferred() => {}
+                None => break,
+            }
+        }
+        round.note_ready();
+        let outcome = if attempts.verdict() == Verdict::Yes {
+            // Nobody can tell whether others wait.
+            let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
+            self.raise(&requests, &attempts.minted).await.map(grant)
+        } else {
+            round.deferred().iter().for_each(|node| attempts.not_asked(*node));
+            attempts.refusal(&self.nodes)
+        };
+        if let Ok(Acquired::Granted(grant)) = &outcome {
+            requests.iter().for_each(|request| request.attempt.succeeds());
+            self.identity.saw(grant.fencing_token);
+            return outcome;
+        }
+        self.take_back(&requests, outcome.as_ref().is_err_and(|error| !error.is_transient())).await;
+        let settled = locks.iter().filter(|lock| self.placements.is_settled(lock)).count() == locks.len();
+        match outcome {
+            Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: !settled, ..refusal })),
+            Err(error) if settled => Err(error.nothing_done()),
+            outcome => outcome,
+        }
+    }
+
+    /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
+    async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
+        requests.iter().for_each(|request| request.attempt.close());
+        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.server.is_ready());
+        let ask = |place, node, _| ask::release(place, node, requests.clone(), 0);
+        let mut round = Round::with_all(&self.nodes, |place| may_stand(requests, place) && is_ready(place), ask);
+        round.send().await;
+        while is_last && round.next().await.is_some() {}
+    }
+
+    /// Issues a fencing token for a lock that a majority still has.
+    async fn mint(&self, lock: Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
+        let mut round = Round::with_all(&self.nodes, |_| true, |_, node, _| ask::mint(node, requests.clone()));
+        let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
+        while !count.is_decided()
+            && let Some((node, answer)) = round.next().await
+        {
+            minted.extend(answer.iter().flatten());
+            count.add(node, answer.map(|token| token.is_some()));
+        }
+        if !count.outcome(&self.nodes)? {
+            return Ok(None);
+        }
+        self.raise(&requests, &minted).await.inspect(|token| self.identity.saw(*token))
+    }
+
+    /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know it. Any later majority has one server in
+    /// common with that. If the clock of a server is more than a day ahead, the others refuse its token. Then the next lower one counts.
+    async fn raise(
+        &self,
+        requests: &Arc<[Request]>,
+        minted: &BTreeSet<FencingToken>,
+    ) -> Result<Option<FencingToken>, StoreError> {
+        for token in minted.iter().rev() {
+            if self.raise_to(requests, *token).await? {
+                return Ok(Some(*token));
+            }
+        }
+        let apart = || StoreError::transient("the clocks of the servers are more than a day apart; set them right");
+        if minted.is_empty() { Ok(None) } else { Err(apart()) }
+    }
+
+    async fn raise_to(&self, requests: &Arc<[Request]>, token: FencingToken) -> Result<bool, StoreError> {
+        let mut count = Count::new(self.nodes.len());
+        let mut round = Round::begin(&self.nodes, |_| true, |_, node, _| ask::raise(node, requests.clone(), token));
+        while count.verdict() == Verdict::Open {
+            match round.next().await {
+                Some((node, answer)) => count.add(node, answer),
+                None if round.ask_deferred() => {}
+                None => break,
+            }
+        }
+        count.outcome(&self.nodes)
+    }
+
+    /// Frees all values of the locks, wherever they may stand.
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let requests = Request::about(locks, |lock| self.placements.close(lock));
+        let ask = |place, node, _| ask::release(place, node, requests.clone(), locks.len());
+        let mut round = Round::begin(&self.nodes, |place| may_stand(&requests, place), ask);
+        let released = |index: usize, held: Result<bool, StoreError>| {
+            let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
+            answer(index, held.map(|held| Released { held, settled }));
+        };
+        self.decide(&requests, locks.len(), &mut round, released).await;
+    }
+
+    /// Starts the lease of each lock again, where a majority still has it.
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        let requests = Request::about(locks, |lock| self.placements.holding(lock));
+        let ask = |place, node, _| ask::renew(place, node, requests.clone(), locks.len());
+        let mut round = Round::with_all(&self.nodes, |place| may_stand(&requests, place), ask);
+        let mut extended: Vec<Lock<'_>> = Vec::new();
+        let renewed = |index: usize, held: Result<bool, StoreError>| {
+            extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
+            answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
+        };
+        self.decide(&requests, locks.len(), &mut round, renewed).await;
+        self.set_missing(&extended).await;
+    }
+
+    /// Collects the answers about several locks. A lock has its answer as soon as a majority agrees.
+    async fn decide<A, F>(
+        &self,
+        requests: &[Request],
+        locks: usize,
+        round: &mut Round<A, F>,
+        mut answer: impl FnMut(usize, Result<bool, StoreError>),
+    ) where
+        A: Fn(usize, Arc<Node>, Ready) -> F,
+        F: Future<Output = Vec<Result<bool, StoreError>>> + Send + 'static,
+    {
+        let mut tally = Tally::new(locks, self.nodes.len());
+        for place in (0..self.nodes.len()).filter(|place| !may_stand(requests, *place)) {
+            let absent = (0..locks).map(|_| Ok(false)).collect();
+            tally.add(place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
+        }
+        while !tally.is_over() {
+            match round.next().await {
+                Some((place, answers)) => {
+                    let decided = tally.add(place, answers);
+                    if tally.is_over() {
+                        // If all servers have answered by now, a release is settled, and the watchdog needn't repeat it.
+                        round.note_ready();
+                    }
+                    for (index, held) in decided {
+                        answer(index, Ok(held));
+                    }
+                }
+                None if round.ask_deferred() => {}
+                None => break,
+            }
+        }
+        tally.rest(&self.nodes).for_each(|(index, error)| answer(index, Err(error)));
+    }
+
+    /// Sets locks that a majority has on the servers that certainly don't have them. These servers were away when the lock was acquired, or came
+    /// back without their data. That is no vote for this renewal, but for the next one. Nobody waits for it.
+    async fn set_missing(&self, locks: &[Lock<'_>]) {
+        let requests = Request::about(locks, |lock| self.placements.holding(lock));
+        let is_missing = |place: usize| requests.iter().any(|request| request.attempt.lacks(place));
+        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.is_ready());
+        let lacking: Vec<usize> =
+            (0..self.nodes.len()).filter(|place| is_missing(*place) && is_ready(*place)).collect();
+        if !lacking.is_empty() {
+            let ask = |place, node, _| ask::set_missing(place, node, requests.clone());
+            Round::with_all(&self.nodes, |place| lacking.contains(&place), ask).send().await;
+        }
+    }
+}
+
+fn may_stand(requests: &[Request], place: usize) -> bool {
+    requests.iter().any(|request| request.attempt.may_stand(place))
+}
+
+impl Store for Redlock {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let option = match lock.mode {
+            LockMode::Exclusive if lock.idempotent => {
+                let reason = "over several independent servers no result can be saved in one step with the release; use one server, \
+                              Sentinel or a cluster";
+                return Err(Unsupported { option: "idempotent", reason: reason.to_owned() });
+            }
+            LockMode::Exclusive => return Ok(()),
+            LockMode::Read => "mode",
+            LockMode::Permits(_) => "permits",
+        };
+        let reason = "over several independent servers there are none but exclusive locks, since no server knows of all holders; leave \
+                      `mode` and `permits` out, or use one server, Sentinel or a cluster";
+        Err(Unsupported { option, reason: reason.to_owned() })
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        Box::pin(self.connect())
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(self.acquire(locks))
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(self.renew(locks, answer))
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(self.release(locks, answer))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(self.mint(lock))
+    }
+}

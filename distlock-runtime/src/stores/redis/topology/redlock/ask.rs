@@ -1,0 +1,164 @@
+//! What one server is asked. Each answer is noted before it is returned, so that it also counts if nobody waits for it any more.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::node::Node;
+use super::placement::Attempt;
+use super::request::{Request, by_lock, locks_of, timeout_of};
+use super::round::Ready;
+use crate::FencingToken;
+use crate::store::{Lock, Renewed, StoreError};
+use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::protocol::scripts::FREE;
+use crate::stores::redis::topology::store::Servers;
+use crate::stores::waiting::Reply;
+
+type Requests = Arc<[Request]>;
+
+pub(super) async fn connect(node: Arc<Node>) -> Result<(), StoreError> {
+    let connected = node.server.connect().await;
+    match &connected {
+        Ok(()) => node.works(),
+        Err(error) => node.has_no_vote(error),
+    }
+    connected
+}
+
+/// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script replaces them.
+pub(super) async fn acquire(
+    place: usize,
+    node: Arc<Node>,
+    (requests, earlier): (Requests, Arc<[Arc<Attempt>]>),
+    ready: Ready,
+) -> Result<Reply, StoreError> {
+    connected(&node, ready, timeout_of(&requests)).await?;
+    if !all_go(&requests, place, Attempt::asks) {
+        return Err(StoreError::transient("the attempt was over before there was a connection"));
+    }
+    let is_first = !earlier.iter().any(|attempt| attempt.may_stand(place));
+    let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
+    let mut answer = node.server.ask(&locks, if is_first { Ask::First } else { Ask::Again }, &mut None).await;
+    if answer.as_ref().is_err_and(StoreError::is_interrupted) && may_repeat(place, &node, &requests).await {
+        answer = Box::pin(node.server.ask(&locks, Ask::Again, &mut None)).await;
+    }
+    question.answered(&answer);
+    requests.iter().for_each(|request| was_asked(&request.attempt, place, &answer));
+    if let Ok(Reply::Granted(_)) = answer {
+        earlier.iter().for_each(|attempt| attempt.is_absent(place));
+    }
+    answer
+}
+
+/// Whether an acquire may be sent once more, after its connection turned out to be closed.
+async fn may_repeat(place: usize, node: &Arc<Node>, requests: &[Request]) -> bool {
+    let connected = Box::pin(node.server.connect_within(timeout_of(requests))).await;
+    connected.is_ok() && all_go(requests, place, Attempt::asks_again)
+}
+
+/// Notes for all attempts that they are about to be sent. If one of them is over, none is sent: nobody would find what it sets.
+fn all_go(requests: &[Request], place: usize, goes: fn(&Attempt, usize) -> bool) -> bool {
+    let going = requests.iter().take_while(|request| goes(&request.attempt, place)).count();
+    if going < requests.len() {
+        requests.iter().take(going).for_each(|request| request.attempt.free(place));
+    }
+    going == requests.len()
+}
+
+fn was_asked(attempt: &Attempt, place: usize, answer: &Result<Reply, StoreError>) {
+    match answer {
+        Ok(Reply::Granted(_)) => attempt.was_set(place),
+        Err(error) if error.is_unanswered() => {}
+        _ => attempt.free(place),
+    }
+}
+
+/// Sets those of the locks that certainly don't stand on the server. Each is set if the server has no other holder.
+pub(super) async fn set_missing(place: usize, node: Arc<Node>, requests: Requests) {
+    let set_one = async |request: &Request| {
+        if !request.attempt.lacks(place) || !request.attempt.asks(place) {
+            return;
+        }
+        let question = node.ask(request.timeout);
+        let lock = Lock { fenced: false, ..request.lock() };
+        let answer = node.server.ask(&[lock], Ask::First, &mut None).await;
+        question.answered(&answer);
+        was_asked(&request.attempt, place, &answer);
+    };
+    join_all(requests.iter().map(set_one)).await;
+}
+
+/// Issues a fencing token if the server has one of the values of a lock.
+pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>, StoreError> {
+    let question = node.ask(timeout_of(&requests));
+    for request in requests.iter() {
+        let answer = node.server.mint(&request.lock()).await;
+        question.answered(&answer);
+        if !matches!(answer, Ok(None)) {
+            return answer;
+        }
+    }
+    Ok(None)
+}
+
+/// Raises the last fencing tokens of all locks. Says whether the server accepts the token.
+pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingToken) -> Result<bool, StoreError> {
+    let question = node.ask(timeout_of(&requests));
+    let answer = node.server.raise(&locks_of(&requests), token).await;
+    question.answered(&answer);
+    answer
+}
+
+/// Frees those values that may stand on the server. Says for each lock whether it was held there.
+pub(super) async fn release(
+    place: usize,
+    node: Arc<Node>,
+    requests: Requests,
+    locks: usize,
+) -> Vec<Result<bool, StoreError>> {
+    let question = node.ask(timeout_of(&requests));
+    let stands: Vec<bool> = requests.iter().map(|request| request.attempt.may_stand(place)).collect();
+    let standing: Vec<_> =
+        requests.iter().zip(&stands).filter(|(_, stands)| **stands).map(|(one, _)| one.lock()).collect();
+    let mut answers = node.server.run_all(|_| &FREE, &standing).await.into_iter();
+    let answers = requests.iter().zip(stands).map(|(request, stands)| {
+        let Some(answer) = stands.then(|| answers.next()).flatten() else { return Ok(false) };
+        question.answered(&answer);
+        match &answer {
+            Ok(1) => request.attempt.free(place),
+            Ok(_) => request.attempt.is_absent(place),
+            Err(_) => {}
+        }
+        answer.map(|freed| freed == 1)
+    });
+    by_lock(locks, &requests, answers)
+}
+
+/// Starts the leases of all values again. Says for each lock whether the server still has it.
+pub(super) async fn renew(
+    place: usize,
+    node: Arc<Node>,
+    requests: Requests,
+    locks: usize,
+) -> Vec<Result<bool, StoreError>> {
+    let question = node.ask(timeout_of(&requests));
+    let answers = node.server.renew_all(&locks_of(&requests)).await;
+    let answers = answers.into_iter().zip(requests.iter()).map(|(answer, request)| {
+        question.answered(&answer);
+        if let Ok(Renewed::Lost) = answer {
+            request.attempt.is_absent(place);
+        }
+        answer.map(|renewed| renewed == Renewed::Extended)
+    });
+    by_lock(locks, &requests, answers)
+}
+
+/// Waits for the server's connection for as long as a command may take.
+async fn connected(node: &Node, ready: Ready, timeout: Duration) -> Result<(), StoreError> {
+    if ready {
+        return Ok(());
+    }
+    node.server.connect_within(timeout).await.inspect_err(|error| node.fails(error))
+}

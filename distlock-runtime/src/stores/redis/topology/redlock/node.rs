@@ -1,0 +1,171 @@
+//! One of several independent servers, and whether it has a vote.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, Id};
+use tracing::{info, warn};
+
+use crate::clock::Time;
+use crate::store::StoreError;
+use crate::stores::redis::topology::server::Server;
+
+/// For how long a server may owe an answer. After that, it is asked only if the others can't decide.
+const SILENCE: Duration = Duration::from_millis(50);
+/// For how long a server may fail before that is logged. An idle connection that was closed isn't worth a message.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// One of the servers.
+pub(super) struct Node {
+    pub(super) server: Server,
+    /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing about the server.
+    pending: Mutex<Vec<Pending>>,
+    /// When the server began to fail, in nanoseconds. 0 if it works.
+    fails_since: AtomicU64,
+    /// Whether it was logged that the server has no vote.
+    logged: AtomicBool,
+}
+
+/// The requests of one runtime that have had no answer yet.
+struct Pending {
+    runtime: Option<Id>,
+    /// How many requests.
+    open: usize,
+    /// When the server last answered, or when the first of these requests was sent.
+    heard: Time,
+    /// When all of them are over, unless nobody polls them.
+    until: Time,
+}
+
+impl Node {
+    pub(super) fn new(server: Server) -> Node {
+        Node { server, pending: Mutex::default(), fails_since: AtomicU64::new(0), logged: AtomicBool::new(false) }
+    }
+
+    /// Whether the server can probably answer at once. If there is no connection, this begins to open one, so that a server that comes back is
+    /// found.
+    pub(super) fn is_ready(&self) -> bool {
+        if self.server.is_ready() {
+            let silent = self.is_silent();
+            if silent {
+                self.fails(&StoreError::unanswered("it does not answer"));
+            }
+            return !silent;
+        }
+        if let Some(why) = self.server.why_unconnected() {
+            self.fails(&why);
+        }
+        self.server.begin_to_connect();
+        false
+    }
+
+    /// Requests to a frozen server would pile up until they time out.
+    fn is_silent(&self) -> bool {
+        let pending = self.pending();
+        if pending.is_empty() {
+            return false;
+        }
+        let (now, runtime) = (Time::now(), runtime());
+        let silent = |pending: &Pending| now.saturating_since(pending.heard) > SILENCE && now < pending.until;
+        pending.iter().any(|pending| pending.runtime == runtime && silent(pending))
+    }
+
+    fn pending(&self) -> MutexGuard<'_, Vec<Pending>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a request until the result is dropped. The request is over after `timeout`.
+    pub(super) fn ask(self: &Arc<Self>, timeout: Duration) -> Question {
+        let (now, runtime) = (Time::now(), runtime());
+        let until = now.saturating_add(timeout);
+        let mut pending = self.pending();
+        match pending.iter_mut().find(|pending| pending.runtime == runtime) {
+            Some(pending) => {
+                pending.open += 1;
+                pending.until = pending.until.max(until);
+            }
+            None => pending.push(Pending { runtime, open: 1, heard: now, until }),
+        }
+        Question { node: self.clone(), runtime }
+    }
+
+    /// Notes that the server has failed. If that goes on for a while, it is logged.
+    pub(super) fn fails(&self, why: &StoreError) {
+        let now = Time::now();
+        let since = self.fails_since.compare_exchange(0, now.as_nanos(), Ordering::Relaxed, Ordering::Relaxed);
+        if since.is_err_and(|since| now.saturating_since(Time::from_nanos(since)) >= GRACE) {
+            self.has_no_vote(why);
+        }
+    }
+
+    /// Logs that the server has no vote, once.
+    pub(super) fn has_no_vote(&self, why: &StoreError) {
+        if !self.logged.swap(true, Ordering::Relaxed) {
+            let _ = self.fails_since.compare_exchange(0, Time::now().as_nanos(), Ordering::Relaxed, Ordering::Relaxed);
+            let (server, error) = (self.server.address(), why);
+            warn!(target: "distlock", server, %error, "one of the servers doesn't answer, or refuses requests; locks now need a majority of the others");
+        }
+    }
+
+    /// Notes that the server works.
+    pub(super) fn works(&self) {
+        if self.fails_since.load(Ordering::Relaxed) != 0 {
+            self.fails_since.store(0, Ordering::Relaxed);
+            if self.logged.swap(false, Ordering::Relaxed) {
+                info!(target: "distlock", server = self.server.address(), "one of the servers answers again");
+            }
+        }
+    }
+}
+
+fn runtime() -> Option<Id> {
+    Handle::try_current().ok().map(|runtime| runtime.id())
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.server.fmt(f)
+    }
+}
+
+/// A request that may have no answer yet.
+pub(super) struct Question {
+    node: Arc<Node>,
+    runtime: Option<Id>,
+}
+
+impl Question {
+    /// Notes the answer.
+    pub(super) fn answered<T>(&self, answer: &Result<T, StoreError>) {
+        match answer {
+            // If a key holds something that is no lock, that isn't the server's fault.
+            Err(error) if !error.is_foreign() => {
+                self.node.fails(error);
+                if error.is_unanswered() {
+                    return;
+                }
+            }
+            _ => self.node.works(),
+        }
+        if let Some(pending) = self.node.pending().iter_mut().find(|pending| pending.runtime == self.runtime) {
+            pending.heard = Time::now();
+        }
+    }
+}
+
+impl Drop for Question {
+    fn drop(&mut self) {
+        let mut pending = self.node.pending();
+        if let Some(at) = pending.iter().position(|pending| pending.runtime == self.runtime) {
+            let over = pending.get_mut(at).is_some_and(|pending| {
+                pending.open = pending.open.saturating_sub(1);
+                pending.open == 0
+            });
+            if over {
+                pending.swap_remove(at);
+            }
+        }
+    }
+}

@@ -1,0 +1,397 @@
+//! One Redis server, or the primary of a service that sentinels look after.
+
+use std::fmt;
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use redis::Value;
+use tracing::warn;
+
+use super::store::Servers;
+use crate::FencingToken;
+use crate::clock::Time;
+use crate::store::{Answer, Lock, Released, Renewed, StoreError};
+use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::operations::eval::too_few;
+use crate::stores::redis::operations::replicas::{Ready, Replicas};
+use crate::stores::redis::protocol::scripts::{FREE, MINT, RELEASE, Script};
+use crate::stores::redis::protocol::value::Value as OurValue;
+use crate::stores::redis::transport::checks::Checks;
+use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
+use crate::stores::redis::transport::connector::{Connector, Setup, Target};
+use crate::stores::redis::transport::pool::Pool;
+use crate::stores::waiting::Reply;
+use crate::stores::wakeups::Wakeups;
+
+/// One server.
+pub(crate) struct Server {
+    pool: Arc<Pool>,
+    connect_timeout: Duration,
+    checks: Arc<Checks>,
+    is_checked: AtomicBool,
+    tried_to_publish: AtomicBool,
+    /// Set if replicas must confirm a lock.
+    replicas: Option<Arc<Replicas>>,
+    /// Whether `ASKING` goes before each command.
+    asking: bool,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Redis at {}", self.address())
+    }
+}
+
+impl Server {
+    pub(crate) fn new(target: Target, setup: &Setup) -> Server {
+        let connector = Connector::new(target, setup);
+        let replicas = (setup.replica_acks > 0)
+            .then(|| Arc::new(Replicas::new(setup.replica_acks, Pool::new(connector.without_checks()))));
+        Server {
+            pool: Arc::new(Pool::new(connector)),
+            connect_timeout: setup.connect_timeout,
+            checks: setup.checks.clone(),
+            is_checked: AtomicBool::new(false),
+            tried_to_publish: AtomicBool::new(false),
+            replicas,
+            asking: false,
+        }
+    }
+
+    /// The same node of a cluster, for a slot that another node is moving to it.
+    pub(crate) fn asking(&self) -> Server {
+        Server {
+            pool: self.pool.clone(),
+            connect_timeout: self.connect_timeout,
+            checks: self.checks.clone(),
+            is_checked: AtomicBool::new(true),
+            tried_to_publish: AtomicBool::new(true),
+            replicas: self.replicas.clone(),
+            asking: true,
+        }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.pool.endpoint().address
+    }
+
+    /// Whether the running runtime has a connection.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.pool.is_ready()
+    }
+
+    /// Why the running runtime has no connection, if the last attempt failed.
+    pub(crate) fn why_unconnected(&self) -> Option<StoreError> {
+        self.pool.why_none()
+    }
+
+    /// Begins to connect the running runtime, and doesn't wait for it.
+    pub(crate) fn begin_to_connect(&self) {
+        self.pool.begin();
+    }
+
+    pub(crate) async fn connect_within(&self, timeout: Duration) -> Result<(), StoreError> {
+        self.pool.get(timeout).await.map(drop)
+    }
+
+    pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
+        let connection = self.pool.get(timeout).await?;
+        Ok(if self.asking { Arc::new(connection.asking()) } else { connection })
+    }
+
+    /// Acquires all locks, or none, whether replicas confirm them or not.
+    pub(crate) async fn ask(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Result<Reply, StoreError> {
+        let connection = self.connection(time_to_connect(locks, self.connect_timeout)).await?;
+        *over = Some(connection.clone());
+        connection.acquire(locks, ask).await
+    }
+
+    /// Acquires locks, and releases them again if too few replicas confirm them.
+    async fn acquire_confirmed(
+        &self,
+        replicas: &Replicas,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Result<Reply, StoreError> {
+        // Both connections are opened first, so that this takes nothing of the time for an answer.
+        let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout));
+        self.connect_within(timeout).await?;
+        let ready = replicas.connect(left(timeout, begin)).await?;
+        let reply = self.ask(locks, ask, over).await?;
+        if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {
+            // A failover could still forget the result. Then the work would be done again, and this caller would have another result.
+            return match self.confirm_result(replicas, &ready, asked).await {
+                Ok(true) => Ok(reply),
+                Ok(false) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
+                Err(error) => Err(error.nothing_done()),
+            };
+        }
+        let Reply::Granted(_) = reply else { return Ok(reply) };
+        let Err(unconfirmed) = replicas.confirm(&ready, locks).await else { return Ok(reply) };
+        if ask != Ask::Wait && locks.iter().all(|lock| lock.waits) {
+            // The caller has waited for each of these locks, and holds them already. It releases them itself.
+            return Err(unconfirmed.nothing_done());
+        }
+        let bounded = |lock: &Lock<'_>| since(ready.sent, lock).timeout.max(lock.timeout / 8);
+        let locks: Vec<_> = locks.iter().map(|lock| Lock { timeout: bounded(lock), ..*lock }).collect();
+        let released = self.run_all(|_| &RELEASE, &locks).await;
+        if released.iter().any(Result::is_err) {
+            let text = format!("{unconfirmed}; whether it could be released again is not known");
+            return Err(StoreError::unsettled(text));
+        }
+        Err(unconfirmed.nothing_done())
+    }
+
+    /// Returns once enough replicas have a saved result that was just read. Says whether it's still there: its time may have ended since.
+    async fn confirm_result(&self, replicas: &Replicas, ready: &Ready, lock: &Lock<'_>) -> Result<bool, StoreError> {
+        let unconfirmed = match replicas.confirm_result(ready, lock).await {
+            Ok(()) => return Ok(true),
+            // The time for an answer is over.
+            Err(silent) if silent.is_unanswered() => return Err(silent),
+            Err(unconfirmed) => unconfirmed,
+        };
+        match self.connection(self.connect_timeout).await?.on_result("GET", lock).await? {
+            Value::Nil => Ok(false),
+            _ => Err(unconfirmed),
+        }
+    }
+
+    /// Raises the last fencing tokens of locks. Says whether the server accepts the token.
+    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
+        self.connection(self.connect_timeout).await?.raise(locks, token).await
+    }
+
+    /// Runs a script for each lock that answers with a number.
+    pub(crate) async fn run_all(
+        &self,
+        script: impl Fn(&Lock<'_>) -> &'static Script,
+        locks: &[Lock<'_>],
+    ) -> Vec<Result<i64, StoreError>> {
+        let begin = Time::now();
+        match self.connection(timeout_of(locks)).await {
+            Ok(_) if locks.is_empty() => Vec::new(),
+            Ok(connection) => connection.run_all(script, locks, begin).await,
+            Err(error) => locks.iter().map(|_| Err(error.copy())).collect(),
+        }
+    }
+
+    /// Starts the lease of each lock again.
+    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed, StoreError>> {
+        if let ([lock], Some(replicas)) = (locks, &self.replicas)
+            && lock.save.is_some()
+        {
+            return vec![Box::pin(self.save_confirmed(replicas, lock)).await.map(renewed)];
+        }
+        self.renew_unconfirmed(locks).await.into_iter().map(|answer| answer.map(renewed)).collect()
+    }
+
+    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64, StoreError>> {
+        let begin = Time::now();
+        match self.connection(timeout_of(locks)).await {
+            Ok(connection) => connection.renew(locks, begin).await,
+            Err(error) => locks.iter().map(|_| Err(error.copy())).collect(),
+        }
+    }
+
+    /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The answer is that of a renewal.
+    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        let ready = replicas.connect(lock.timeout).await?;
+        let answer = self.renew_unconfirmed(from_ref(lock)).await.pop().unwrap_or_else(too_few)?;
+        if answer > 0 {
+            replicas.confirm_result(&ready, lock).await?;
+        }
+        Ok(answer)
+    }
+
+    /// Starts the lease of one lock again.
+    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed, StoreError> {
+        self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
+    }
+
+    /// Releases a lock without a look at its queue, which may be on another node of the cluster for a moment. Waiting callers find out when
+    /// they ask again.
+    pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
+        self.connection(lock.timeout).await?.run(&FREE, lock).await.map(released)
+    }
+
+    async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let begin = Time::now();
+        let answers = self.run_all(|_| &RELEASE, locks).await;
+        for (index, released_one) in self.release_again(locks, answers, begin).await.into_iter().enumerate() {
+            answer(index, released_one.map(released));
+        }
+    }
+
+    /// Releases a lock that others may wait for, unless `answer` says that the server couldn't be asked for the usual release.
+    async fn release_by_script(
+        &self,
+        lock: &Lock<'_>,
+        mut answer: Result<i64, StoreError>,
+        begin: Time,
+    ) -> Result<Released, StoreError> {
+        if answer.is_ok() {
+            answer = self.connection(lock.timeout).await?.release(&since(begin, lock)).await;
+        }
+        match answer {
+            Err(error) if error.is_interrupted() => {
+                let answer = self.release_again(from_ref(lock), vec![Err(error)], begin).await.pop();
+                answer.unwrap_or_else(too_few).map(released)
+            }
+            answer => answer.map(released),
+        }
+    }
+
+    /// Sends releases once more if the connection turned out to be closed: the server may have closed an idle one. From now on "not held" says
+    /// nothing, because the first request may have released the lock.
+    async fn release_again(
+        &self,
+        locks: &[Lock<'_>],
+        answers: Vec<Result<i64, StoreError>>,
+        begin: Time,
+    ) -> Vec<Result<i64, StoreError>> {
+        if !answers.iter().any(|answer| answer.as_ref().is_err_and(StoreError::is_interrupted)) {
+            return answers;
+        }
+        let locks: Vec<_> = locks.iter().map(|lock| since(begin, lock)).collect();
+        let again = match locks.as_slice() {
+            [lock] => vec![async { self.connection(lock.timeout).await?.release(lock).await }.await],
+            locks => self.run_all(|_| &RELEASE, locks).await,
+        };
+        let better = |(first, again): (Result<i64, _>, Result<i64, _>)| match (first, again) {
+            (Err(_), Ok(1)) => Ok(1),
+            (first, _) => first,
+        };
+        answers.into_iter().zip(again).map(better).collect()
+    }
+
+    /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether they can, once, and logs it.
+    async fn try_to_publish(&self) {
+        if self.tried_to_publish.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let Ok(connection) = self.pool.get(self.connect_timeout).await else { return };
+        if let Err(error) = connection.try_to_publish(self.connect_timeout).await {
+            warn!(target: "distlock", %error, "can't notify waiting callers, so they poll: slower, but still safe");
+        }
+    }
+}
+
+/// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any more.
+fn renewed(answer: i64) -> Renewed {
+    if answer > 0 { Renewed::Extended } else { Renewed::Lost }
+}
+
+/// What a release has answered.
+fn released(answer: i64) -> Released {
+    Released { held: answer == 1, settled: true }
+}
+
+impl Servers for Server {
+    /// Connects and, the first time, checks the server.
+    async fn connect(&self) -> Result<(), StoreError> {
+        let connection = self.pool.get(self.connect_timeout).await?;
+        if !self.is_checked.swap(true, Ordering::Relaxed) {
+            self.checks.check(&connection, self.connect_timeout).await;
+        }
+        Ok(())
+    }
+
+    async fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> Result<Reply, StoreError> {
+        match &self.replicas {
+            None => self.ask(locks, ask, over).await,
+            Some(replicas) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
+        }
+    }
+
+    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        for (index, renewed) in self.renew_all(locks).await.into_iter().enumerate() {
+            answer(index, renewed);
+        }
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        match locks {
+            [] => {}
+            [lock] => answer(0, self.release_one(lock).await),
+            _ if self.replicas.is_some() && locks.iter().any(|lock| lock.save.is_some()) => {
+                for (index, lock) in locks.iter().enumerate() {
+                    answer(index, self.release_one(lock).await);
+                }
+            }
+            _ => Box::pin(self.release_all(locks, answer)).await,
+        }
+    }
+
+    /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
+    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
+        let begin = Time::now();
+        if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
+            return match Box::pin(self.save_confirmed(replicas, lock)).await? {
+                1 => Box::pin(self.release_by_script(&Lock { save: None, ..*lock }, Ok(0), begin)).await,
+                0 => Ok(released(0)),
+                // An earlier request has saved the result and released the lock.
+                _ => Ok(released(1)),
+            };
+        }
+        let mut answer = Ok(0);
+        if OurValue(lock).has_sign() && lock.save.is_none() {
+            let connection = self.connection(lock.timeout).await?;
+            answer = connection.free_unwaited(&since(begin, lock)).await;
+            if answer.as_ref().is_ok_and(|freed| *freed == 1 || !connection.link.capabilities.has_scripts) {
+                return answer.map(released);
+            }
+        }
+        // The future is in a box, so that the usual release needs no room for it.
+        Box::pin(self.release_by_script(lock, answer, begin)).await
+    }
+
+    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
+        let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+        if let (Some(_), Some(replicas)) = (token, &self.replicas) {
+            replicas.confirm(&replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
+        }
+        Ok(token)
+    }
+
+    async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+        let connection = self.connection(self.connect_timeout).await?;
+        let ready = match &self.replicas {
+            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout).await?)),
+            None => None,
+        };
+        let saved = match connection.on_result("GET", lock).await? {
+            Value::Nil => return Ok(None),
+            saved => connection.text(&saved)?,
+        };
+        let confirmed = match ready {
+            Some((replicas, ready)) => self.confirm_result(replicas, &ready, lock).await?,
+            None => true,
+        };
+        Ok(confirmed.then_some(saved))
+    }
+
+    async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
+        let connection = self.connection(self.connect_timeout).await?;
+        let removed = connection.on_result("DEL", lock).await?;
+        connection.number(&removed).map(|removed| removed == 1)
+    }
+
+    async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        self.try_to_publish().await;
+        self.pool.connector().subscribe(wakeups).await
+    }
+}

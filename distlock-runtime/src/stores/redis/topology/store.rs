@@ -1,0 +1,253 @@
+//! The store for all that has one copy of each lock: a single server, a service with sentinels, and a cluster.
+
+use std::fmt;
+use std::future::{pending, ready};
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all};
+
+use super::part::Part;
+use crate::FencingToken;
+use crate::store::{
+    Acquired, Answer, Boxed, Grant, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError, Unsupported,
+};
+use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::operations::in_doubt::InDoubt;
+use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::transport::connection::Connection;
+use crate::stores::waiting::Reply;
+use crate::stores::waiting::ask_until_granted;
+use crate::stores::wakeups::Wakeups;
+
+/// What a [`RedisStore`] asks: one server, or the nodes of a cluster.
+pub(crate) trait Servers: fmt::Debug + Send + Sync + 'static {
+    /// The slot of a lock. Only locks of one slot can be acquired in one step.
+    fn slot(&self, _key: &str) -> u16 {
+        0
+    }
+
+    fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
+    fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> impl Future<Output = Result<Reply, StoreError>> + Send;
+
+    fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) -> impl Future<Output = ()> + Send;
+
+    fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) -> impl Future<Output = ()> + Send;
+
+    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released, StoreError>> + Send;
+
+    fn mint(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<FencingToken>, StoreError>> + Send;
+
+    fn result(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<String>, StoreError>> + Send;
+
+    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool, StoreError>> + Send;
+
+    /// Raises the last fencing tokens of locks that are in one slot. Nobody asks for this if there is only one.
+    fn raise(&self, _: &[Lock<'_>], _: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Wakes callers for as long as the subscription lasts. Returns why it ended.
+    fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
+
+    /// Runs in the background for as long as the store is in use.
+    fn run_in_background(&self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+}
+
+/// Keeps locks in Redis.
+pub(crate) struct RedisStore<S> {
+    servers: S,
+    identity: Arc<Identity>,
+    in_doubt: InDoubt,
+    wakeups: Wakeups,
+}
+
+impl<S: Servers> fmt::Debug for RedisStore<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.servers.fmt(f)
+    }
+}
+
+impl<S: Servers> RedisStore<S> {
+    pub(crate) fn new(servers: S, identity: Arc<Identity>) -> RedisStore<S> {
+        RedisStore { servers, identity, in_doubt: InDoubt::new(), wakeups: Wakeups::default() }
+    }
+
+    async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
+        let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
+        let reply = match locks {
+            [_] => self.ask(locks, ask).await?,
+            _ => Box::pin(self.acquire_by_slot(locks, ask)).await?,
+        };
+        Ok(match reply {
+            Reply::Granted(grant) => Acquired::Granted(grant),
+            Reply::Done(result) => Acquired::Done(result),
+            Reply::Refused { refusal, .. } => {
+                let unsettled = refusal.unsettled || self.in_doubt.has(locks);
+                Acquired::Refused(Refusal { unsettled, ..refusal })
+            }
+        })
+    }
+
+    /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once more over a new one.
+    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        match self.ask_once(locks, ask).await {
+            Err(error) if error.is_interrupted() => {
+                let again = if ask == Ask::Wait { ask } else { Ask::Again };
+                // Whatever comes of this, the first request may have set the lock.
+                Box::pin(self.ask_once(locks, again)).await.map_err(StoreError::after_unanswered)
+            }
+            reply => reply,
+        }
+    }
+
+    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        let mut request = self.in_doubt.begin(locks);
+        let reply = self.servers.acquire(locks, ask, &mut request.over).await;
+        request.ended(&reply);
+        if let Ok(Reply::Granted(grant)) = &reply {
+            self.identity.saw(grant.fencing_token);
+        }
+        reply
+    }
+
+    /// Acquires the locks of one slot after those of another. All callers take the slots in the same order. If one lock is refused, the
+    /// locks before it are released.
+    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        let slots = Part::by(locks, |lock| self.servers.slot(lock.key));
+        let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
+        for slot in &slots {
+            let refused = match self.ask(&slot.locks, ask).await {
+                Ok(Reply::Granted(grant)) => {
+                    grants.push(grant);
+                    continue;
+                }
+                Ok(Reply::Refused { refusal, is_first }) => {
+                    let index = slot.place(refusal.index);
+                    Ok(Reply::Refused { refusal: Refusal { index, ..refusal }, is_first })
+                }
+                Ok(Reply::Done(result)) => Ok(Reply::Done(result)),
+                Err(error) => {
+                    let index = slot.place(error.index());
+                    Err(error.at(index))
+                }
+            };
+            return self.give_back(slots.iter().take(grants.len()), refused).await;
+        }
+        // The highest token counts. All slots hear of it before the caller does, so that the next token of each lock is above it.
+        let highest = grants.iter().map(|grant| grant.fencing_token).max().flatten();
+        if let Some(token) = highest {
+            let lower = slots.iter().zip(&grants).filter(|(_, grant)| grant.fencing_token < highest);
+            for (slot, _) in lower {
+                if let Err(error) = self.servers.raise(&slot.locks, token).await {
+                    return self.give_back(slots.iter(), Err(error.nothing_done())).await;
+                }
+            }
+        }
+        Ok(Reply::Granted(Grant { fencing_token: highest, contended: false }))
+    }
+
+    /// Releases locks because others were refused, and returns that answer.
+    async fn give_back<'a>(
+        &self,
+        taken: impl Iterator<Item = &'a Part<'a>>,
+        refused: Result<Reply, StoreError>,
+    ) -> Result<Reply, StoreError> {
+        let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
+        let left = AtomicUsize::new(taken.len());
+        let count = |_, released: Result<Released, StoreError>| {
+            if released.is_ok_and(|released| released.settled) {
+                left.fetch_sub(1, Ordering::Relaxed);
+            }
+        };
+        self.release(&taken, &count).await;
+        if left.into_inner() == 0 {
+            return refused;
+        }
+        let (text, index) = match &refused {
+            Ok(Reply::Refused { refusal, .. }) => (format!("{} holds a lock", refusal.holder), refusal.index),
+            Ok(Reply::Done(_)) => ("the work was done before".to_owned(), 0),
+            Ok(Reply::Granted(_)) => return refused,
+            Err(error) => (error.to_string(), error.index()),
+        };
+        Err(StoreError::unsettled(format!("{text}; whether the others could be released isn't known")).at(index))
+    }
+
+    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        if self.in_doubt.has(locks) {
+            Box::pin(self.release_in_doubt(locks, answer)).await;
+        } else {
+            self.servers.release(locks, answer).await;
+        }
+    }
+
+    async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let (mut certain, mut doubtful) = (Part::default(), Part::default());
+        for (place, lock) in locks.iter().enumerate() {
+            if self.in_doubt.has(from_ref(lock)) { &mut doubtful } else { &mut certain }.push(place, *lock);
+        }
+        let each = doubtful.locks.iter().enumerate().map(async |(index, lock)| {
+            let released = self.in_doubt.release(lock, self.servers.release_one(lock)).await;
+            answer(doubtful.place(index), released);
+        });
+        let answer = |index, released| answer(certain.place(index), released);
+        join(self.servers.release(&certain.locks, &answer), join_all(each)).await;
+    }
+}
+
+impl<S: Servers> Store for RedisStore<S> {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        Box::pin(self.servers.connect())
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(self.acquire(locks))
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        Some(Box::pin(async move {
+            let ask = || self.ask(from_ref(&lock), Ask::Wait);
+            ask_until_granted(ask, &self.wakeups, lock.token, report).await
+        }))
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(self.servers.renew(locks, answer))
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(self.release(locks, answer))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move { self.servers.mint(&lock).await.inspect(|token| self.identity.saw(*token)) })
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(async move { self.servers.result(&lock).await })
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        Box::pin(async move { self.servers.forget(&lock).await })
+    }
+
+    fn run_in_background(&self, _lost: Lost) -> Boxed<'_, ()> {
+        let subscription = self.wakeups.keep(|| self.servers.subscribe(&self.wakeups));
+        Box::pin(join(self.servers.run_in_background(), subscription).map(|_| ()))
+    }
+}

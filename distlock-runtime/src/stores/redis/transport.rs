@@ -1,0 +1,12 @@
+//! Connections to one server. Behind Sentinel, that is the current primary.
+
+pub(super) mod pool;
+pub(super) mod connector;
+pub(super) mod checks;
+pub(super) mod connection;
+pub(super) mod ack_batch;
+pub(super) mod sentinel;
+pub(super) mod client;
+pub(super) mod link;
+pub(super) mod login;
+pub(super) mod socket;

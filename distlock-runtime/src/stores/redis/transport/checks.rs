@@ -1,0 +1,149 @@
+//! Checks of a server's settings. What they find is a warning in the log, and never keeps anybody from a lock.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use redis::Value;
+use tracing::{debug, warn};
+
+use super::connection::Connection;
+use crate::stores::redis::protocol::capabilities::older_than;
+use crate::stores::redis::protocol::command::Command;
+
+/// The oldest version that distlock is tested with.
+const TESTED: (u32, u32) = (7, 0);
+
+/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the log has one warning.
+///
+/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the right `+info`. Without it, they find nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ServerCheck {
+    /// Whether the server is older than the versions that distlock is tested with.
+    Version,
+    /// Whether the server is a replica, which refuses locks.
+    Role,
+    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be locks that are held.
+    Eviction,
+    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This check finds nothing while the server is
+    /// loading its data.
+    Persistence,
+    /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
+    Scripts,
+}
+
+/// The checks that need `INFO`.
+const BY_INFO: [ServerCheck; 4] =
+    [ServerCheck::Version, ServerCheck::Role, ServerCheck::Eviction, ServerCheck::Persistence];
+
+/// The checks of one store.
+#[derive(Debug, Default)]
+pub(crate) struct Checks {
+    skipped: Vec<ServerCheck>,
+    /// What was logged already, about any server.
+    logged: Mutex<HashSet<String>>,
+}
+
+impl Checks {
+    pub(crate) fn new(skipped: Vec<ServerCheck>) -> Arc<Checks> {
+        Arc::new(Checks { skipped, logged: Mutex::default() })
+    }
+
+    /// Checks the server behind a connection.
+    pub(crate) async fn check(&self, connection: &Connection, timeout: Duration) {
+        let address = connection.address();
+        if !connection.link.capabilities.has_scripts {
+            let text = "this Valkey runs no scripts, so a call that has to wait fails; load its module for Lua";
+            self.warn(ServerCheck::Scripts, text, address);
+        }
+        if BY_INFO.iter().all(|check| self.skipped.contains(check)) {
+            return;
+        }
+        match connection.send(&Command::new("INFO"), timeout).await {
+            Ok(Value::BulkString(text)) => self.warn_about(&String::from_utf8_lossy(&text), address),
+            Ok(Value::VerbatimString { text, .. }) => self.warn_about(&text, address),
+            Ok(_) => debug!(target: "distlock", address, "the server was not inspected: INFO has an unknown form"),
+            Err(error) => debug!(target: "distlock", address, %error, "the server was not inspected"),
+        }
+    }
+
+    fn warn_about(&self, info: &str, address: &str) {
+        for (check, finding) in findings(info) {
+            self.warn(check, &finding, address);
+        }
+    }
+
+    fn warn(&self, check: ServerCheck, finding: &str, address: &str) {
+        if !self.skipped.contains(&check)
+            && self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(finding.to_owned())
+        {
+            warn!(target: "distlock", address, ?check, "{finding}");
+        }
+    }
+}
+
+fn findings(info: &str) -> Vec<(ServerCheck, String)> {
+    let field = |name: &str| info.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'));
+    let mut findings = Vec::new();
+    if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED)) {
+        let text = format!("Redis {version} is older than 7.0, with which distlock is tested");
+        findings.push((ServerCheck::Version, text));
+    }
+    if let Some(policy) = field("maxmemory_policy").filter(|policy| *policy != "noeviction") {
+        let text = format!(
+            "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks that are held; set `noeviction`"
+        );
+        findings.push((ServerCheck::Eviction, text));
+    }
+    if field("role") == Some("slave") {
+        let text = "this Redis is a replica, and refuses locks until it is promoted; connect to its primary";
+        findings.push((ServerCheck::Role, text.to_owned()));
+    }
+    // Redis turns its append-only file off while it loads data, whatever its configuration says.
+    let is_loading = field("loading") == Some("1") || field("async_loading") == Some("1");
+    if field("aof_enabled") == Some("0") && !is_loading {
+        let text = "Redis has `appendonly no`: after a restart, two callers can hold the same lock, and saved results are gone; set `appendonly yes`";
+        findings.push((ServerCheck::Persistence, text.to_owned()));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sound_server_is_not_worth_a_word() {
+        let sound =
+            "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
+        assert!(findings(sound).is_empty());
+        assert!(findings("").is_empty());
+    }
+
+    #[test]
+    fn only_persistence_is_skipped_while_loading() {
+        let checks = |state: &str| -> Vec<_> {
+            let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
+            findings(&info).into_iter().map(|(check, _)| check).collect()
+        };
+        assert_eq!(checks("loading:1\r\nasync_loading:0"), [ServerCheck::Eviction]);
+        assert_eq!(checks("loading:0\r\nasync_loading:1"), [ServerCheck::Eviction]);
+        assert_eq!(checks("loading:0\r\nasync_loading:0"), [ServerCheck::Eviction, ServerCheck::Persistence]);
+    }
+
+    #[test]
+    fn each_danger_is_named() {
+        let found = findings("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n");
+        let told = [
+            (ServerCheck::Version, "6.2.14"),
+            (ServerCheck::Eviction, "allkeys-lru"),
+            (ServerCheck::Role, "replica"),
+            (ServerCheck::Persistence, "two callers"),
+        ];
+        assert_eq!(found.len(), told.len(), "{found:?}");
+        for ((check, text), (expected, part)) in found.iter().zip(told) {
+            assert!(*check == expected && text.contains(part), "{expected:?}: {text}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! A connection to a server. After each command, the answer shows whether the connection is still good.
+
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use super::ack_batch::AckBatch;
+use super::link::Link;
+use super::sentinel::Primary;
+use crate::clock::Time;
+use crate::key::encode_hash_tag;
+use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
+use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::value::Name;
+
+/// For how long a connection may leave commands unanswered before new commands go over another one. Commands with a shorter timeout don't
+/// wait for that, because their leases are short.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// How old a connection must be before it is given up because its server is no primary.
+const DEMOTION_PATIENCE: Duration = Duration::from_millis(500);
+
+/// One server. All connections to it share this.
+pub(crate) struct Endpoint {
+    /// Where the server is, without user and password.
+    pub(crate) address: String,
+    pub(crate) prefix: String,
+    pub(crate) identity: Arc<Identity>,
+    /// Set if sentinels have named the server as the primary.
+    pub(crate) primary: Option<Primary>,
+    /// Whether the server is a node of a cluster.
+    pub(crate) in_cluster: bool,
+}
+
+impl Endpoint {
+    /// The lock's name on the server.
+    pub(crate) fn name<'a>(&'a self, key: &'a str) -> Name<'a> {
+        Name { prefix: &self.prefix, key: encode_hash_tag(key) }
+    }
+
+    /// The channel on which scripts notify the waiting callers of this store.
+    pub(crate) fn channel(&self) -> String {
+        format!("{}waiter:{}", self.prefix, self.identity.name)
+    }
+}
+
+/// A connection that worked when it was last used.
+pub(crate) struct Connection {
+    pub(crate) link: Link,
+    /// Whether the server has refused a command that it should know.
+    pub(crate) refuses_native: AtomicBool,
+    /// When the first command was sent that has had no answer since, in nanoseconds; 0 after an answer.
+    silent_since: AtomicU64,
+    opened: Time,
+    pub(crate) endpoint: Arc<Endpoint>,
+    /// Whether `ASKING` goes before each command.
+    asking: bool,
+    /// The callers that wait for replicas over this connection.
+    pub(crate) acks: AckBatch,
+}
+
+impl Connection {
+    pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
+        let (silent_since, opened, acks) = (AtomicU64::new(0), Time::now(), AckBatch::default());
+        let refuses_native = AtomicBool::new(false);
+        Connection { link, refuses_native, silent_since, opened, endpoint, asking: false, acks }
+    }
+
+    /// The same connection, for a slot that another node of the cluster is moving to this one.
+    pub(crate) fn asking(&self) -> Connection {
+        let connection = Connection::new(self.link.clone(), self.endpoint.clone());
+        Connection { opened: self.opened, asking: true, ..connection }
+    }
+
+    /// Whether new commands may go over this connection.
+    pub(crate) fn is_usable(&self) -> bool {
+        !self.link.broken.load(Ordering::Acquire) && self.endpoint.primary.as_ref().is_none_or(Primary::is_trusted)
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.endpoint.address
+    }
+
+    pub(crate) fn names<'a>(&'a self, locks: &[Lock<'a>]) -> Vec<Name<'a>> {
+        locks.iter().map(|lock| self.endpoint.name(lock.key)).collect()
+    }
+
+    /// Publishes an empty message, to find out whether scripts can notify waiting callers.
+    pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Result<(), StoreError> {
+        let publish = Command::new("PUBLISH").arg(&self.endpoint.channel()).arg("");
+        self.send(&publish, timeout).await.map(drop).map_err(|error| self.explain(error))
+    }
+
+    pub(crate) fn text(&self, value: &Value) -> Result<String, StoreError> {
+        match value {
+            Value::BulkString(bytes) => Ok(String::from_utf8_lossy(bytes).into_owned()),
+            Value::SimpleString(text) | Value::VerbatimString { text, .. } => Ok(text.clone()),
+            Value::Okay => Ok("OK".to_owned()),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    pub(crate) fn number(&self, answer: &Value) -> Result<i64, StoreError> {
+        match answer {
+            Value::Int(answer) => Ok(*answer),
+            other => Err(self.unexpected(other)),
+        }
+    }
+
+    pub(crate) fn explain(&self, error: RedisError) -> StoreError {
+        explain_with(error, &self.endpoint.address, &self.endpoint.prefix, None)
+    }
+
+    pub(crate) fn unexpected(&self, answer: &Value) -> StoreError {
+        StoreError::unanswered(format!("{} answered {answer:?}, which makes no sense here", self.address()))
+    }
+
+    pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
+        if self.asking {
+            return Box::pin(self.send_asking(command, timeout)).await;
+        }
+        let answer = self.link.send(command, timeout).await;
+        self.judge(answer.as_ref().err(), timeout);
+        answer
+    }
+
+    async fn send_asking(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
+        let mut answers = self.send_all(from_ref(command), timeout).await?;
+        answers.pop().unwrap_or_else(|| Ok(Value::Nil))
+    }
+
+    pub(crate) async fn send_all(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
+        if self.asking {
+            return Box::pin(self.send_all_asking(commands, timeout)).await;
+        }
+        let answers = self.link.send_all(commands, timeout).await;
+        self.judge(answers.as_ref().err(), timeout);
+        Ok(answers?.into_iter().map(|answer| self.extract(answer, timeout)).collect())
+    }
+
+    async fn send_all_asking(
+        &self,
+        commands: &[Command],
+        timeout: Duration,
+    ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
+        let asking: Vec<_> = commands.iter().flat_map(|command| [Command::new("ASKING"), command.clone()]).collect();
+        let answers = self.link.send_all(&asking, timeout).await;
+        self.judge(answers.as_ref().err(), timeout);
+        let mut answers = answers?.into_iter().map(|answer| self.extract(answer, timeout));
+        let mut pairs = Vec::with_capacity(commands.len());
+        while let (Some(asked), Some(answer)) = (answers.next(), answers.next()) {
+            // If `ASKING` was refused, the second answer only says which node to ask.
+            pairs.push(asked.and(answer));
+        }
+        Ok(pairs)
+    }
+
+    fn extract(&self, answer: Value, timeout: Duration) -> Result<Value, RedisError> {
+        answer.extract_error().inspect_err(|error| self.judge(Some(error), timeout))
+    }
+
+    /// Decides after each command whether the connection is still good. A connection that has been silent for long may be dead, though the
+    /// kernel hasn't noticed. It still delivers what it can, but new commands go over another one.
+    fn judge(&self, error: Option<&RedisError>, timeout: Duration) {
+        let broken = match error {
+            Some(error) if error.is_timeout() => self.silent_for(timeout) >= PATIENCE.min(timeout),
+            Some(error) if spoils_connection(error) => true,
+            // A server that is no primary may have been one until now. Then there is another primary to connect to. While there is
+            // none, the age limit keeps us from connecting again and again.
+            Some(error) if is_demoted(error) => Time::now().saturating_since(self.opened) >= DEMOTION_PATIENCE,
+            _ => {
+                if self.silent_since.load(Ordering::Relaxed) != 0 {
+                    self.silent_since.store(0, Ordering::Relaxed);
+                }
+                false
+            }
+        };
+        if broken {
+            self.link.broken.store(true, Ordering::Release);
+        }
+    }
+
+    fn silent_for(&self, timeout: Duration) -> Duration {
+        let now = Time::now();
+        let sent = now.saturating_sub(timeout).as_nanos();
+        let since = match self.silent_since.compare_exchange(0, sent, Ordering::Relaxed, Ordering::Relaxed) {
+            Ok(_) => sent,
+            Err(earlier) => earlier.min(sent),
+        };
+        now.saturating_since(Time::from_nanos(since))
+    }
+}
+
+/// How long an answer about several locks may take. It is the same for all of them.
+pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
+    locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
+}
+
+/// How long a request for locks may take to connect first. If the caller waits afterwards, it connects then.
+pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
+    match locks.first() {
+        Some(lock) if lock.next_try == Some(Duration::ZERO) => lock.timeout.min(connect_timeout),
+        _ => connect_timeout,
+    }
+}
+
+/// The rest of a timeout that began at `begin`.
+pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
+    timeout.saturating_sub(Time::now().saturating_since(begin))
+}
+
+/// The same lock, with what is left of its timeout since `begin`.
+pub(crate) fn since<'a>(begin: Time, lock: &Lock<'a>) -> Lock<'a> {
+    Lock { timeout: left(lock.timeout, begin), ..*lock }
+}

@@ -1,0 +1,215 @@
+//! Opens connections to a server, and subscribes to its messages.
+
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::Stream;
+use redis::{Client, ConnectionAddr};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::checks::Checks;
+use super::connection::{Connection, Endpoint};
+use super::link::open;
+use super::sentinel::{Primary, Service};
+use crate::store::StoreError;
+use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
+use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::wakeups::Wakeups;
+
+/// What to connect to.
+#[derive(Clone)]
+pub(crate) enum Target {
+    Server(Arc<Client>),
+    /// A node of a cluster.
+    Node(Arc<Client>),
+    /// The primary of a service. Sentinels are asked for it before each connection.
+    Service(Arc<Service>),
+}
+
+/// What the servers of one store have in common.
+#[derive(Clone)]
+pub(crate) struct Setup {
+    pub(crate) prefix: String,
+    pub(crate) connect_timeout: Duration,
+    /// How many replicas must confirm a lock.
+    pub(crate) replica_acks: u32,
+    /// It is shared, so that nothing is logged twice.
+    pub(crate) checks: Arc<Checks>,
+    pub(crate) identity: Arc<Identity>,
+}
+
+/// Opens connections.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    target: Target,
+    endpoint: Arc<Endpoint>,
+    connect_timeout: Duration,
+    /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
+    checks: Option<Arc<Checks>>,
+}
+
+pub(crate) type Outcome = Result<Arc<Connection>, Unreachable>;
+
+impl Connector {
+    pub(crate) fn new(target: Target, setup: &Setup) -> Connector {
+        let address = match &target {
+            Target::Server(client) | Target::Node(client) => describe(client.get_connection_info().addr()),
+            Target::Service(service) => service.describe(),
+        };
+        let (prefix, identity) = (setup.prefix.clone(), setup.identity.clone());
+        let in_cluster = matches!(target, Target::Node(_));
+        let endpoint = Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster });
+        Connector { target, endpoint, connect_timeout: setup.connect_timeout, checks: Some(setup.checks.clone()) }
+    }
+
+    /// The same, for further connections to a server that is checked already.
+    pub(crate) fn without_checks(&self) -> Connector {
+        Connector { checks: None, ..self.clone() }
+    }
+
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
+    pub(crate) async fn watch(self) {
+        match self.target {
+            Target::Server(_) | Target::Node(_) => pending().await,
+            Target::Service(service) => service.watch().await,
+        }
+    }
+
+    /// Connects within the connect timeout. If that takes long, it begins further tries beside the first, and the first one that ends
+    /// counts. A single lost packet may hold up a try, and no lease should end for that.
+    ///
+    /// `again` says that there was an attempt before. Then it waits a little first, so that a failing server isn't flooded.
+    pub(crate) async fn connect(&self, again: bool) -> Outcome {
+        if again {
+            tokio::time::sleep(self.pause()).await;
+        }
+        let deadline = Instant::now() + self.connect_timeout;
+        let stagger = self.connect_timeout / 8;
+        let mut tries = JoinSet::new();
+        loop {
+            let connector = self.clone();
+            tries.spawn(async move { connector.open(deadline).await });
+            match timeout_at(deadline.min(Instant::now() + stagger), tries.join_next()).await {
+                Ok(Some(Ok(Ok(connection)))) => {
+                    if again {
+                        self.check(&connection);
+                    }
+                    return Ok(connection);
+                }
+                Ok(Some(Ok(Err(error)))) => return Err(error),
+                Err(_) if Instant::now() < deadline => {}
+                Ok(None | Some(Err(_))) | Err(_) => {
+                    return Err(Unreachable::TimedOut(self.connect_timeout));
+                }
+            }
+        }
+    }
+
+    /// Checks the server in the background, because callers wait for the connection.
+    fn check(&self, connection: &Arc<Connection>) {
+        if let Some(checks) = self.checks.clone() {
+            let (connection, timeout) = (connection.clone(), self.connect_timeout);
+            tokio::spawn(async move { checks.check(&connection, timeout).await });
+        }
+    }
+
+    /// Subscribes to this store's channel, and wakes the callers that a message is for. Returns when the subscription ends.
+    ///
+    /// It has a connection of its own. A server may close the connection of a subscriber that reads too slowly, and renewals must not be
+    /// lost with that.
+    pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
+        let deadline = Instant::now() + self.connect_timeout;
+        let (client, endpoint) = match self.client(deadline).await {
+            Ok(found) => found,
+            Err(unreachable) => return unreachable.explain(&self.endpoint.address),
+        };
+        let opened = timeout_at(deadline, async {
+            let mut subscription = client.get_async_pubsub().await?;
+            subscription.subscribe(endpoint.channel()).await?;
+            Ok(subscription)
+        });
+        let mut subscription = match opened.await {
+            Ok(Ok(subscription)) => subscription,
+            Ok(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
+            Err(_) => return Unreachable::TimedOut(self.connect_timeout).explain(&endpoint.address),
+        };
+        wakeups.subscribed();
+        let (mut messages, mut moved) = (pin!(subscription.on_message()), pin!(moved(&endpoint)));
+        let mut next = async || {
+            poll_fn(|cx| match moved.as_mut().poll(cx) {
+                Poll::Ready(()) => Poll::Ready(None),
+                Poll::Pending => messages.as_mut().poll_next(cx),
+            })
+            .await
+        };
+        while let Some(message) = next().await {
+            wakeups.wake(&String::from_utf8_lossy(message.get_payload_bytes()));
+        }
+        StoreError::transient(format!("the subscription at {} ended", endpoint.address))
+    }
+
+    /// A client of the server, for a subscription.
+    async fn client(&self, deadline: Instant) -> Result<(Arc<Client>, Arc<Endpoint>), Unreachable> {
+        match &self.target {
+            Target::Server(client) | Target::Node(client) => Ok((client.clone(), self.endpoint.clone())),
+            Target::Service(service) => {
+                let primary = service.find(self.before(deadline)).await?.primary;
+                let client = primary.client().map_err(Unreachable::Failed)?;
+                Ok((Arc::new(client), self.endpoint_of(primary)))
+            }
+        }
+    }
+
+    fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
+        let Endpoint { prefix, identity, .. } = &*self.endpoint;
+        let (prefix, identity, address) = (prefix.clone(), identity.clone(), primary.describe());
+        Arc::new(Endpoint { address, prefix, identity, primary: Some(primary), in_cluster: false })
+    }
+
+    /// A little before the deadline, so that sentinels can say what was wrong. At the deadline, the error would only say that time is up.
+    fn before(&self, deadline: Instant) -> Instant {
+        deadline - self.connect_timeout / 16
+    }
+
+    /// From 20 to 50 ms, but only a small part of a short connect timeout.
+    fn pause(&self) -> Duration {
+        Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout / 8)
+    }
+
+    async fn open(&self, deadline: Instant) -> Outcome {
+        let (link, endpoint) = match &self.target {
+            Target::Server(client) | Target::Node(client) => {
+                (open(client).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
+            }
+            Target::Service(service) => {
+                let found = service.find(self.before(deadline)).await?;
+                (found.link, self.endpoint_of(found.primary))
+            }
+        };
+        Ok(Arc::new(Connection::new(link, endpoint)))
+    }
+}
+
+/// Adds whether TLS is used, because a server that doesn't speak it just doesn't answer.
+fn describe(address: &ConnectionAddr) -> String {
+    match address {
+        ConnectionAddr::TcpTls { .. } => format!("{address} (TLS)"),
+        _ => address.to_string(),
+    }
+}
+
+/// Returns when sentinels name another server as the primary.
+async fn moved(endpoint: &Endpoint) {
+    match &endpoint.primary {
+        Some(primary) => primary.moved().await,
+        None => pending().await,
+    }
+}

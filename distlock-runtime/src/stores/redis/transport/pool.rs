@@ -1,0 +1,202 @@
+//! The connections to one server: one for each Tokio runtime that asks.
+//!
+//! A task of the runtime that opened a connection drives it. If that runtime ended or was blocked, callers on other runtimes would fail or
+//! hang with it. Above all, renewals must not wait for anybody.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use tokio::runtime::{self, Handle};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::connection::{Connection, Endpoint};
+use super::connector::{Connector, Outcome};
+use crate::store::StoreError;
+
+/// The connections to one server.
+pub(crate) struct Pool {
+    connector: Connector,
+    slots: RwLock<Vec<Slot>>,
+}
+
+/// The place of one runtime's connection.
+struct Slot {
+    /// Each slot has its own number, even if two threads make one for the same runtime.
+    number: u64,
+    id: runtime::Id,
+    /// The latest attempt to connect, with the connection that it opened.
+    attempt: Option<Attempt>,
+    /// The task that removes the slot when its runtime ends. Until then it looks out for failovers.
+    watcher: AbortHandle,
+}
+
+/// An attempt to connect. It has an outcome once it is over.
+type Attempt = watch::Receiver<Option<Outcome>>;
+
+impl Pool {
+    pub(crate) fn new(connector: Connector) -> Pool {
+        Pool { connector, slots: RwLock::default() }
+    }
+
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        self.connector.endpoint()
+    }
+
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.connector
+    }
+
+    /// Returns the running runtime's connection. If none works, it opens one, and waits for that within `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// If it fails, nothing was sent.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
+    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
+        match self.at_once()? {
+            Some(connection) => Ok(connection),
+            // The future is in a box, because it is larger than what each command should carry.
+            None => Box::pin(self.connect(timeout)).await,
+        }
+    }
+
+    /// Returns the running runtime's connection, if one works.
+    pub(crate) fn at_once(&self) -> Result<Option<Arc<Connection>>, StoreError> {
+        runtime().map(|runtime| self.usable(runtime.id()))
+    }
+
+    /// Whether the running runtime has a connection that works.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.at_once().is_ok_and(|connection| connection.is_some())
+    }
+
+    /// Why the running runtime has no connection, if the last attempt failed.
+    pub(crate) fn why_none(&self) -> Option<StoreError> {
+        let id = Handle::try_current().ok()?.id();
+        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let attempt = slots.iter().find(|slot| slot.id == id)?.attempt.as_ref()?;
+        let outcome = attempt.borrow();
+        outcome.as_ref()?.as_ref().err().map(|why| why.clone().explain(&self.endpoint().address))
+    }
+
+    /// Begins to open a connection for the running runtime, unless one works or is being opened.
+    pub(crate) fn begin(self: &Arc<Self>) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slot = slots.iter().find(|slot| slot.id == runtime.id());
+        let begun = slot.and_then(|slot| slot.attempt.as_ref()).is_some_and(is_current);
+        drop(slots);
+        if !begun {
+            // Callers that need the connection join the attempt later.
+            drop(self.join_attempt(&runtime));
+        }
+    }
+
+    fn usable(&self, id: runtime::Id) -> Option<Arc<Connection>> {
+        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let attempt = slots.iter().find(|slot| slot.id == id)?.attempt.as_ref()?;
+        let outcome = attempt.borrow();
+        outcome.as_ref()?.as_ref().ok().filter(|connection| connection.is_usable()).cloned()
+    }
+
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
+        let Endpoint { address, .. } = self.endpoint();
+        let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
+        let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
+        match tokio::time::timeout(timeout, attempt.wait_for(Option::is_some)).await {
+            Ok(Ok(outcome)) => {
+                let outcome = outcome.clone().ok_or_else(ended)?;
+                outcome.map_err(|unreachable| unreachable.explain(address))
+            }
+            Ok(Err(_)) => Err(ended()),
+            Err(_) => Err(StoreError::transient(format!("{address} could not be connected to within {timeout:?}"))),
+        }
+    }
+
+    /// Joins the attempt that is under way, or begins one. There is one attempt at a time, for all callers. Nothing if the runtime is
+    /// ending.
+    fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Attempt> {
+        self.ensure_slot(runtime);
+        let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
+        let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
+        if let Some(attempt) = slot.attempt.as_ref().filter(|attempt| is_current(attempt)) {
+            return Some(attempt.clone());
+        }
+        let (outcome, attempt) = watch::channel(None);
+        let pool = self.clone();
+        let again = slot.attempt.is_some();
+        runtime.spawn(async move { outcome.send_replace(Some(pool.connector.connect(again).await)) });
+        slot.attempt = Some(attempt.clone());
+        Some(attempt)
+    }
+
+    fn ensure_slot(self: &Arc<Self>, runtime: &Handle) {
+        let has_one = |slots: &[Slot]| slots.iter().any(|slot| slot.id == runtime.id());
+        if has_one(&self.slots.read().unwrap_or_else(PoisonError::into_inner)) {
+            return;
+        }
+        // The slot is made before the lock is taken. A runtime that is ending drops the watcher at once, which takes the lock itself.
+        let slot = Slot::new(runtime, self);
+        let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
+        // Another thread of the same runtime may have been faster.
+        if !slot.watcher.is_finished() && !has_one(&slots) {
+            slots.push(slot);
+        }
+    }
+}
+
+fn runtime() -> Result<Handle, StoreError> {
+    let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
+    Handle::try_current().map_err(none)
+}
+
+/// Whether this attempt is under way, or has opened a connection that works.
+fn is_current(attempt: &Attempt) -> bool {
+    match &*attempt.borrow() {
+        None => attempt.has_changed().is_ok(),
+        Some(Ok(connection)) => connection.is_usable(),
+        Some(Err(_)) => false,
+    }
+}
+
+impl Slot {
+    fn new(runtime: &Handle, pool: &Arc<Pool>) -> Slot {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        let (remover, connector) = (SlotRemover { pool: Arc::downgrade(pool), number }, pool.connector.clone());
+        let watcher = runtime.spawn(async move {
+            let _remover = remover;
+            connector.watch().await;
+        });
+        Slot { number, id: runtime.id(), attempt: None, watcher: watcher.abort_handle() }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.watcher.abort();
+    }
+}
+
+/// Removes a runtime's slot when it is dropped. A runtime that ends drops all its tasks.
+struct SlotRemover {
+    pool: Weak<Pool>,
+    number: u64,
+}
+
+impl Drop for SlotRemover {
+    fn drop(&mut self) {
+        let Some(pool) = self.pool.upgrade() else { return };
+        let left = {
+            let mut slots = pool.slots.write().unwrap_or_else(PoisonError::into_inner);
+            slots.extract_if(.., |slot| slot.number == self.number).collect::<Vec<_>>()
+        };
+        // The slot is dropped after the lock, because its destructors may take the lock again.
+        drop(left);
+    }
+}

@@ -1,0 +1,167 @@
+//! A service whose primary is found by asking sentinels.
+
+mod ask;
+mod election;
+mod watch;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::{Client, ConnectionInfo};
+use tokio::sync::watch as latest;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use self::election::{Failure, Predecessor, PrimaryElection, Vote};
+use super::link::{Link, open};
+use crate::clock::Time;
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::protocol::errors::Unreachable;
+
+/// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
+/// trips, and passes only if a sentinel is silent, or a server that a sentinel names.
+const GRACE: Duration = Duration::from_millis(100);
+
+/// A service: several servers, one of which is the primary, and the sentinels that know which one.
+pub(crate) struct Service {
+    name: String,
+    sentinels: Vec<Client>,
+    /// The addresses of the sentinels, for messages.
+    names: Vec<String>,
+    /// The settings of connections to the primary.
+    primary: ConnectionInfo,
+    known: latest::Sender<Option<Known>>,
+    /// When sentinels were last asked, in nanoseconds.
+    asked: AtomicU64,
+}
+
+/// The primary that was found last.
+#[derive(Clone)]
+struct Known {
+    address: Address,
+    epoch: u64,
+    since: Time,
+}
+
+/// A server that was found to be the primary of a service.
+pub(crate) struct Primary {
+    service: Arc<Service>,
+    address: Address,
+}
+
+/// A connection to the primary.
+pub(crate) struct Found {
+    pub(crate) primary: Primary,
+    pub(crate) link: Link,
+}
+
+/// What came of a question.
+enum Answer {
+    Sentinel(usize, Vote),
+    Server(Address, Result<Link, Failure>),
+}
+
+impl Service {
+    /// The address in `primary` doesn't matter.
+    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo) -> Service {
+        let names = sentinels.iter().map(|sentinel| sentinel.get_connection_info().addr().to_string()).collect();
+        let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
+        Service { name, sentinels, names, primary, known, asked }
+    }
+
+    /// Stands in messages while no address of a primary is known.
+    pub(crate) fn describe(&self) -> String {
+        format!("the primary of `{}` (sentinels: {})", self.name, self.names.join(", "))
+    }
+
+    /// Asks all sentinels at once, and connects to each server that one of them names. The primary is the server that says so itself, and
+    /// that the latest failover has promoted.
+    pub(crate) async fn find(self: &Arc<Self>, deadline: Instant) -> Result<Found, Unreachable> {
+        let begin = Time::now();
+        let (mut election, mut questions) = (PrimaryElection::new(self.sentinels.len()), JoinSet::new());
+        for sentinel in 0..self.sentinels.len() {
+            let service = self.clone();
+            questions.spawn(async move { Answer::Sentinel(sentinel, service.ask(sentinel).await) });
+        }
+        let mut grace = None;
+        loop {
+            let is_over = questions.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
+            if let Some((address, epoch, link)) = election.winner(self.predecessor(begin).as_ref(), is_over) {
+                self.remember(&address, epoch, begin);
+                let primary = Primary { service: self.clone(), address };
+                return Ok(Found { primary, link });
+            }
+            let until = grace.filter(|_| !is_over).map_or(deadline, |grace| deadline.min(grace));
+            match timeout_at(until, questions.join_next()).await {
+                Ok(Some(Ok(Answer::Sentinel(sentinel, vote)))) => {
+                    if let Some(address) = election.vote(sentinel, vote) {
+                        let service = self.clone();
+                        questions
+                            .spawn(async move { Answer::Server(address.clone(), service.connect(&address).await) });
+                    }
+                }
+                Ok(Some(Ok(Answer::Server(address, outcome)))) => election.met(&address, outcome),
+                Ok(Some(Err(_))) => {}
+                Err(_) if Instant::now() < deadline => {}
+                Ok(None) | Err(_) => return Err(self.not_found(&election.explain(&self.names))),
+            }
+            if election.has_primary() {
+                grace = grace.or_else(|| Some(Instant::now() + GRACE));
+            }
+        }
+    }
+
+    async fn ask(&self, sentinel: usize) -> Vote {
+        match self.sentinels.get(sentinel) {
+            Some(sentinel) => ask::ask(sentinel, &self.name).await,
+            None => Vote::Unknown,
+        }
+    }
+
+    /// Connects to a server, and checks that it calls itself a primary.
+    async fn connect(&self, address: &Address) -> Result<Link, Failure> {
+        let text = address.to_string();
+        let link = async { open(&address.client(&self.primary)?).await };
+        let link = link.await.map_err(|error| ask::failure(error, &text))?;
+        ask::check_role(&link, &text).await?;
+        Ok(link)
+    }
+
+    fn not_found(&self, failure: &Failure) -> Unreachable {
+        let text = format!("no primary of `{}` was found: {}", self.name, failure.text);
+        Unreachable::NotFound { text, permanent: failure.permanent }
+    }
+
+    fn predecessor(&self, begin: Time) -> Option<Predecessor> {
+        let known = self.known.borrow();
+        known.as_ref().map(|known| Predecessor { epoch: known.epoch, is_older: known.since < begin })
+    }
+
+    fn remember(&self, address: &Address, epoch: u64, begin: Time) {
+        self.note_asked(begin);
+        self.known.send_if_modified(|known| {
+            let moved = known.as_ref().is_none_or(|known| known.address != *address);
+            *known = Some(Known { address: address.clone(), epoch, since: Time::now() });
+            moved
+        });
+    }
+
+    fn note_asked(&self, at: Time) {
+        self.asked.fetch_max(at.as_nanos(), Ordering::Relaxed);
+    }
+
+    fn since_asked(&self) -> Duration {
+        Time::now().saturating_since(Time::from_nanos(self.asked.load(Ordering::Relaxed)))
+    }
+}
+
+impl Primary {
+    pub(crate) fn describe(&self) -> String {
+        format!("{}, which sentinels name as the primary of `{}`,", self.address, self.service.name)
+    }
+
+    pub(crate) fn client(&self) -> Result<Client, redis::RedisError> {
+        self.address.client(&self.service.primary)
+    }
+}

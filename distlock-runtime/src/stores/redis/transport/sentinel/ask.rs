@@ -1,0 +1,97 @@
+//! The two questions of a search: which server does a sentinel name, and does that server call itself a primary?
+
+use std::time::Duration;
+
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Client, ErrorKind, RedisError, Value};
+
+use super::election::{Failure, Vote};
+use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::errors::{explain_connect, with_hint_at_start};
+use crate::stores::redis::transport::link::Link;
+
+/// Asks a sentinel over a connection of its own.
+pub(super) async fn ask(sentinel: &Client, service: &str) -> Vote {
+    let answer = async { question(&mut open(sentinel).await?, service).await };
+    answer.await.unwrap_or_else(|error| Vote::Failed(failure_of_sentinel(error, sentinel)))
+}
+
+/// Connects to a sentinel. The caller sets the time limit.
+pub(super) async fn open(sentinel: &Client) -> Result<MultiplexedConnection, RedisError> {
+    let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+    sentinel.get_multiplexed_async_connection_with_config(&config).await
+}
+
+/// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a
+/// failover that is out of date.
+pub(super) async fn question(sentinel: &mut MultiplexedConnection, service: &str) -> Result<Vote, RedisError> {
+    let mut questions = redis::pipe();
+    questions.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service);
+    questions.cmd("SENTINEL").arg("MASTER").arg(service);
+    let mut answers = sentinel.send_packed_commands(&questions, 0, 2).await?.into_iter().map(Value::extract_error);
+    let (address, details) = (answers.next().unwrap_or(Ok(Value::Nil))?, answers.next());
+    let Some(address) = address_in(&address)? else { return Ok(Vote::Unknown) };
+    Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
+}
+
+fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> Failure {
+    let address = format!("the sentinel {}", sentinel.get_connection_info().addr());
+    if error.code() == Some("NOAUTH") {
+        let text = format!("{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)");
+        return Failure { text, permanent: true };
+    }
+    failure(with_hint_at_start(error, sentinel), &address)
+}
+
+/// Checks that a server calls itself a primary.
+pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), Failure> {
+    let answer = link.send(&Command::new("ROLE"), Duration::MAX).await;
+    let role = match answer.map_err(|error| failure(error, address))? {
+        Value::Array(parts) => parts.first().and_then(text),
+        _ => None,
+    };
+    match role.as_deref() {
+        Some("master") => Ok(()),
+        Some("slave") => Err(transient(format!("{address} is a replica"))),
+        role => Err(transient(format!("{address} is no primary, but a {}", role.unwrap_or("server without a role")))),
+    }
+}
+
+/// Why a server or a sentinel can't be used.
+pub(super) fn failure(error: RedisError, address: &str) -> Failure {
+    let error = explain_connect(error, address);
+    Failure { permanent: !error.is_transient(), text: error.to_string() }
+}
+
+fn transient(text: String) -> Failure {
+    Failure { text, permanent: false }
+}
+
+fn address_in(answer: &Value) -> Result<Option<Address>, RedisError> {
+    let parts = match answer {
+        Value::Nil => return Ok(None),
+        Value::Array(parts) => parts.as_slice(),
+        _ => &[],
+    };
+    let (host, port) = (parts.first().and_then(text), parts.get(1).and_then(text).and_then(|port| port.parse().ok()));
+    match (host, port) {
+        (Some(host), Some(port)) => Ok(Some(Address { host, port })),
+        _ => Err(RedisError::from((ErrorKind::UnexpectedReturnType, "it answers as no sentinel does"))),
+    }
+}
+
+/// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates a sentinel.
+fn epoch_in(answer: &Value) -> u64 {
+    let Value::Array(fields) = answer else { return 0 };
+    let mut pairs = fields.chunks_exact(2).filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
+    pairs.find(|(name, _)| name == "config-epoch").and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0)
+}
+
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        Value::SimpleString(text) => Some(text.clone()),
+        _ => None,
+    }
+}

@@ -1,0 +1,243 @@
+//! Decides which of the servers that sentinels name is the primary. Pure: no clock, no I/O.
+
+use std::cmp::Reverse;
+
+use crate::stores::redis::protocol::address::Address;
+
+/// What a sentinel says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Vote {
+    /// The primary, and the epoch of the failover that promoted it. A later failover has a higher epoch.
+    For(Address, u64),
+    /// It has never heard of the service.
+    Unknown,
+    Failed(Failure),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Failure {
+    pub(super) text: String,
+    /// Whether it stays until somebody fixes something.
+    pub(super) permanent: bool,
+}
+
+/// What came of asking a server for its role.
+#[derive(Debug)]
+enum Met<C> {
+    NotYet,
+    /// It calls itself a primary, over this connection.
+    Primary(C),
+    /// It can't be reached, or is no primary.
+    Not(Failure),
+}
+
+/// What the sentinels of a service say, and the servers that they name.
+pub(super) struct PrimaryElection<C> {
+    votes: Vec<Option<Vote>>,
+    servers: Vec<(Address, Met<C>)>,
+}
+
+/// The primary that was found before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Predecessor {
+    pub(super) epoch: u64,
+    /// Whether it was found before these sentinels were asked. If not, their answers may be older.
+    pub(super) is_older: bool,
+}
+
+/// How much speaks for a server. Greater is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Support {
+    epoch: u64,
+    votes: usize,
+    first: Reverse<usize>,
+}
+
+impl<C> PrimaryElection<C> {
+    pub(super) fn new(sentinels: usize) -> PrimaryElection<C> {
+        PrimaryElection { votes: (0..sentinels).map(|_| None).collect(), servers: Vec::new() }
+    }
+
+    /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has named it.
+    pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Address> {
+        let named = match &vote {
+            Vote::For(address, _) if self.servers.iter().all(|(known, _)| known != address) => Some(address.clone()),
+            _ => None,
+        };
+        if let Some(slot) = self.votes.get_mut(sentinel) {
+            *slot = Some(vote);
+        }
+        self.servers.extend(named.clone().map(|address| (address, Met::NotYet)));
+        named
+    }
+
+    /// Notes what came of asking a server.
+    pub(super) fn met(&mut self, address: &Address, outcome: Result<C, Failure>) {
+        if let Some((_, met)) = self.servers.iter_mut().find(|(known, _)| known == address) {
+            *met = outcome.map_or_else(Met::Not, Met::Primary);
+        }
+    }
+
+    pub(super) fn has_primary(&self) -> bool {
+        self.servers.iter().any(|(_, met)| matches!(met, Met::Primary(_)))
+    }
+
+    /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers don't matter any more.
+    ///
+    /// An old primary that comes back calls itself a primary for some seconds, and a sentinel that missed the failover names it. So the
+    /// latest epoch counts, even if a single sentinel names it. A server with an earlier epoch needs a majority of the sentinels. Earlier
+    /// means: than that of a server that can't be reached, or than that of the primary that was found before. A majority can name it if the
+    /// sentinels were set up again.
+    pub(super) fn winner(&mut self, before: Option<&Predecessor>, is_over: bool) -> Option<(Address, u64, C)> {
+        if !is_over && self.votes.contains(&None) {
+            return None;
+        }
+        let mut order: Vec<_> = (0..self.servers.len()).map(|at| (self.support(at), at)).collect();
+        order.sort_unstable_by_key(|(support, _)| Reverse(*support));
+        let mut latest = 0;
+        for (support, at) in order {
+            match self.servers.get(at) {
+                Some((_, Met::NotYet)) if !is_over => return None,
+                Some((_, Met::Primary(_))) if self.may_be(support, latest, before) => {
+                    let (address, met) = self.servers.swap_remove(at);
+                    let Met::Primary(connection) = met else { return None };
+                    return Some((address, support.epoch, connection));
+                }
+                _ => latest = latest.max(support.epoch),
+            }
+        }
+        None
+    }
+
+    fn may_be(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
+        let has_majority = support.votes * 2 > self.votes.len();
+        let succeeds = |before: &Predecessor| support.epoch >= before.epoch || has_majority && before.is_older;
+        (support.epoch >= latest || has_majority) && before.is_none_or(succeeds)
+    }
+
+    fn support(&self, server: usize) -> Support {
+        let named = |vote: &Option<Vote>| match (vote, self.servers.get(server)) {
+            (Some(Vote::For(address, epoch)), Some((server, _))) if address == server => Some(*epoch),
+            _ => None,
+        };
+        let epochs = self.votes.iter().enumerate().filter_map(|(sentinel, vote)| Some((sentinel, named(vote)?)));
+        epochs.fold(Support { epoch: 0, votes: 0, first: Reverse(usize::MAX) }, |support, (sentinel, epoch)| Support {
+            epoch: support.epoch.max(epoch),
+            votes: support.votes + 1,
+            first: support.first.max(Reverse(sentinel)),
+        })
+    }
+
+    /// What each sentinel says, and what came of asking the servers that they name.
+    pub(super) fn explain(&self, sentinels: &[String]) -> Failure {
+        let votes = self.votes.iter().zip(sentinels).map(|(vote, name)| match vote {
+            Some(Vote::For(address, _)) => format!("the sentinel {name} names {address}"),
+            Some(Vote::Unknown) => format!("the sentinel {name} does not know the service"),
+            Some(Vote::Failed(failure)) => failure.text.clone(),
+            None => format!("the sentinel {name} did not answer in time"),
+        });
+        let met = self.servers.iter().map(|(address, met)| match met {
+            Met::NotYet => format!("{address} did not answer in time"),
+            Met::Primary(_) => format!("{address} is out of date: others were named with a later epoch"),
+            Met::Not(failure) => failure.text.clone(),
+        });
+        Failure { text: votes.chain(met).collect::<Vec<_>>().join("; "), permanent: self.will_last() }
+    }
+
+    /// Whether another try would be useless, because somebody has to fix something.
+    fn will_last(&self) -> bool {
+        let is_permanent = |failure: &Failure| failure.permanent;
+        let servers = self.servers.iter().all(|(_, met)| matches!(met, Met::Not(failure) if failure.permanent));
+        let refused = self.votes.iter().flatten().any(|vote| matches!(vote, Vote::Failed(f) if is_permanent(f)));
+        let unknown = self.votes.iter().all(|vote| matches!(vote, Some(Vote::Unknown)));
+        servers && (!self.servers.is_empty() || refused || unknown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The winner of an election. In `votes`, `A4` names server A with epoch 4, `?` doesn't know the service, `x` is down, and `.` hasn't
+    /// answered. Servers in `primaries` call themselves primaries, and servers in `silent` haven't answered.
+    fn winner(votes: &str, primaries: &str, silent: &str, before: Option<(u64, bool)>, is_over: bool) -> String {
+        let before = before.map(|(epoch, is_older)| Predecessor { epoch, is_older });
+        election(votes, primaries, silent)
+            .winner(before.as_ref(), is_over)
+            .map_or("-".to_owned(), |(address, ..)| address.host)
+    }
+
+    fn election(votes: &str, primaries: &str, silent: &str) -> PrimaryElection<()> {
+        let votes: Vec<_> = votes.split(' ').collect();
+        let mut election = PrimaryElection::new(votes.len());
+        for (sentinel, vote) in votes.iter().enumerate() {
+            let vote = match *vote {
+                "." => continue,
+                "?" => Vote::Unknown,
+                "x" => Vote::Failed(Failure { text: "it is down".to_owned(), permanent: false }),
+                "!" => Vote::Failed(Failure { text: "no right".to_owned(), permanent: true }),
+                named => Vote::For(address(&named[..1]), named[1..].parse().unwrap()),
+            };
+            let Some(new) = election.vote(sentinel, vote) else { continue };
+            if primaries.contains(&new.host) {
+                election.met(&new, Ok(()));
+            } else if !silent.contains(&new.host) {
+                election.met(&new, Err(Failure { text: "it is a replica".to_owned(), permanent: false }));
+            }
+        }
+        election
+    }
+
+    fn address(host: &str) -> Address {
+        Address { host: host.to_owned(), port: 6379 }
+    }
+
+    #[test]
+    fn a_server_that_is_named_and_calls_itself_a_primary_wins() {
+        assert_eq!(winner("A4 A4 A4", "A", "", None, false), "A");
+        assert_eq!(winner("A4 x ?", "A", "", None, false), "A");
+        assert_eq!(winner("A4 A4 A4", "", "", None, false), "-");
+        assert_eq!(winner("A4 A4 A4", "", "A", None, true), "-");
+    }
+
+    #[test]
+    fn missing_answers_count_until_the_election_is_over() {
+        assert_eq!(winner("A4 A4 .", "A", "", None, false), "-");
+        assert_eq!(winner("A4 A4 .", "A", "", None, true), "A");
+        assert_eq!(winner("A4 . .", "A", "", None, true), "A");
+        assert_eq!(winner("A4 A4 B5", "A", "B", None, false), "-");
+    }
+
+    #[test]
+    fn the_latest_epoch_counts_and_then_the_number_of_votes_and_then_the_order() {
+        assert_eq!(winner("A4 A4 B5", "AB", "", None, false), "B");
+        assert_eq!(winner("A4 B4 B4", "AB", "", None, false), "B");
+        assert_eq!(winner("B4 A4 x", "AB", "", None, false), "B");
+    }
+
+    #[test]
+    fn an_earlier_epoch_needs_a_majority() {
+        assert_eq!(winner("A4 B5 x", "A", "", None, false), "-");
+        assert_eq!(winner("A4 A4 B5", "A", "", None, false), "A");
+        assert_eq!(winner("A4 x x", "A", "", Some((5, true)), false), "-");
+        assert_eq!(winner("A4 A4 x", "A", "", Some((5, true)), false), "A");
+        assert_eq!(winner("A4 A4 A4", "A", "", Some((5, false)), false), "-");
+        assert_eq!(winner("A5 x x", "A", "", Some((5, false)), false), "A");
+    }
+
+    #[test]
+    fn a_failure_lasts_if_somebody_must_fix_something_and_nothing_else_is_wrong() {
+        let lasts = |votes, primaries| election(votes, primaries, "").explain(&[]).permanent;
+        assert!(lasts("? ? ?", "") && lasts("! x x", "") && lasts("! ? !", ""));
+        assert!(!lasts("? ? x", "") && !lasts("x x x", "") && !lasts("A4 ! !", "") && !lasts("? ? .", ""));
+    }
+
+    #[test]
+    fn a_failure_says_what_each_sentinel_has_said() {
+        let names = ["h1", "h2", "h3", "h4"].map(str::to_owned);
+        let text = election("A4 x ? .", "", "").explain(&names).text;
+        for part in ["h1 names A:6379", "it is down", "h3 does not know", "h4 did not answer", "it is a replica"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Looks out for failovers that break no connection.
+//!
+//! After a failover, the old primary accepts writes for some more seconds over its connections. That lasts until `SENTINEL FAILOVER` makes
+//! it a replica or, after a freeze, until sentinels notice that it is back. All these writes are lost, also locks. So while there are
+//! connections, we keep asking sentinels whether the primary has moved.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redis::aio::MultiplexedConnection;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::ask;
+use super::election::Vote;
+use super::{Known, Primary, Service};
+use crate::clock::Time;
+use crate::stores::redis::protocol::address::Address;
+
+/// How often sentinels are asked. They notice a promotion within a second.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// If sentinels haven't been asked for this long, the process was paused, and another server may be the primary by now.
+const OVERDUE: Duration = Duration::from_secs(2);
+
+/// How long a search may take that begins because sentinels name another server.
+const SEARCH: Duration = Duration::from_secs(2);
+
+/// If a search finds the same primary as before, the same contradiction starts no new search for this long.
+const SETTLED: Duration = Duration::from_secs(5);
+
+/// A sentinel's place in the list, and the server and epoch that it names.
+type Naming = (usize, Address, u64);
+
+impl Primary {
+    /// Whether new commands may go there.
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.service.since_asked() < OVERDUE && !self.has_moved()
+    }
+
+    /// Whether another server was found to be the primary.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.is_other_than(self.service.known.borrow().as_ref())
+    }
+
+    /// Returns when another server was found to be the primary.
+    pub(crate) async fn moved(&self) {
+        // The sender is ours, so there is no error.
+        let _ = self.service.known.subscribe().wait_for(|known| self.is_other_than(known.as_ref())).await;
+    }
+
+    fn is_other_than(&self, known: Option<&Known>) -> bool {
+        known.is_some_and(|known| known.address != self.address)
+    }
+}
+
+impl Service {
+    /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        let mut connections: Vec<Option<MultiplexedConnection>> = self.sentinels.iter().map(|_| None).collect();
+        let mut settled: Option<(Vec<Naming>, Instant)> = None;
+        let mut next = Instant::now() + PERIOD;
+        loop {
+            sleep_until(next).await;
+            // The period counts from the beginning, so that a slow sentinel doesn't delay the next question.
+            next = Instant::now() + PERIOD;
+            let known = self.known.borrow().clone();
+            let Some(known) = known.filter(|_| self.since_asked() >= PERIOD * 3 / 4) else { continue };
+            let begin = Time::now();
+            let mut others = self.poll(&mut connections).await;
+            others.retain(|(_, address, _)| *address != known.address);
+            let is_settled = |(before, at): &(Vec<Naming>, Instant)| *before == others && at.elapsed() < SETTLED;
+            if others.is_empty() || settled.as_ref().is_some_and(is_settled) {
+                self.note_asked(begin);
+                continue;
+            }
+            // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
+            // remembers a new one.
+            settled = match self.find(Instant::now() + SEARCH).await {
+                Ok(found) if found.primary.address == known.address => Some((others, Instant::now())),
+                _ => None,
+            };
+        }
+    }
+
+    /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the order of the list.
+    async fn poll(self: &Arc<Self>, connections: &mut [Option<MultiplexedConnection>]) -> Vec<Naming> {
+        let mut questions = JoinSet::new();
+        for (sentinel, connection) in connections.iter_mut().enumerate() {
+            let (service, connection) = (self.clone(), connection.take());
+            questions.spawn(async move {
+                (sentinel, timeout(PERIOD, service.ask_over(sentinel, connection)).await.ok().flatten())
+            });
+        }
+        let mut named = Vec::new();
+        while let Some(answer) = questions.join_next().await {
+            let Ok((sentinel, Some((vote, connection)))) = answer else { continue };
+            if let Some(slot) = connections.get_mut(sentinel) {
+                *slot = Some(connection);
+            }
+            if let Vote::For(address, epoch) = vote {
+                named.push((sentinel, address, epoch));
+            }
+        }
+        named.sort_unstable_by_key(|(sentinel, ..)| *sentinel);
+        named
+    }
+
+    async fn ask_over(
+        &self,
+        sentinel: usize,
+        connection: Option<MultiplexedConnection>,
+    ) -> Option<(Vote, MultiplexedConnection)> {
+        let mut connection = match connection {
+            Some(connection) => connection,
+            None => ask::open(self.sentinels.get(sentinel)?).await.ok()?,
+        };
+        let vote = ask::question(&mut connection, &self.name).await.ok()?;
+        Some((vote, connection))
+    }
+}
