@@ -18,7 +18,7 @@ use tracing::{debug, error, warn};
 pub(crate) use self::context::{CallContext, ShownKeys};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
-pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end};
+pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, setting_ignored};
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::token::Token;

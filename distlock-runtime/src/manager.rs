@@ -1,6 +1,7 @@
 pub(crate) mod scope;
 mod builder;
 mod source;
+mod settings;
 mod request;
 mod on_drop;
 pub(crate) mod finish;

@@ -9,5 +9,6 @@ mod waiting;
 mod wakeups;
 mod notes;
 
+pub(crate) use self::certificates::Certificates;
 pub use self::memory::MemoryStore;
 pub use self::redis::ServerCheck;

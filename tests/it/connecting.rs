@@ -163,3 +163,12 @@ async fn commands_that_are_ready_together_leave_in_one_write() {
     assert!(guards.iter().all(|guard| matches!(guard, Ok(Ok(_)))), "{guards:?}");
     assert!(reads < CALLS / 2, "the server has read {reads} times for {CALLS} commands");
 }
+
+#[tokio::test]
+async fn an_ignored_setting_is_logged() {
+    crate::events::listen();
+    LockManager::builder().store(distlock::MemoryStore::new()).prefix("shop:").build().await.unwrap();
+    assert!(
+        !crate::events::seen_with(tracing::Level::WARN, "`prefix` has no effect on a store of your own").is_empty()
+    );
+}

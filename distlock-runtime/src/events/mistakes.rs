@@ -32,3 +32,7 @@ pub(crate) fn polled_after_its_end() {
 pub(crate) fn in_memory() {
     warn!(target: "distlock", "locks are kept in memory (`memory://`): they exclude nobody in another process");
 }
+
+pub(crate) fn setting_ignored(option: &'static str, store: &str) {
+    warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
+}

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::default_owner;
+use super::settings::Settings;
 use super::source::Source;
 use crate::call::Engine;
 use crate::error::invalid;
@@ -33,8 +34,7 @@ use crate::{Backoff, LockError, LockManager};
 #[must_use = "a builder does nothing until `build` is awaited"]
 pub struct LockManagerBuilder {
     source: Source,
-    settings: redis::Settings,
-    schema: Option<String>,
+    settings: Settings,
     owner: Option<String>,
     defaults: Defaults,
     listener: Option<Callback>,
@@ -45,8 +45,7 @@ impl LockManagerBuilder {
     pub(super) fn new() -> LockManagerBuilder {
         LockManagerBuilder {
             source: Source::Unset,
-            settings: redis::Settings::default(),
-            schema: None,
+            settings: Settings::default(),
             owner: None,
             defaults: Defaults::default(),
             listener: None,
@@ -121,7 +120,7 @@ impl LockManagerBuilder {
     /// their locks. [`LockManager::migrate`] creates the schema, if there is none. Needs the Cargo feature `postgres`.
     #[cfg(feature = "postgres")]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
-        self.schema = Some(schema.into());
+        self.settings.schema = Some(schema.into());
         self
     }
 
@@ -333,7 +332,7 @@ impl LockManagerBuilder {
     pub async fn build(self) -> Result<LockManager, LockError> {
         self.defaults.check()?;
         check_timeout("connect_timeout", self.settings.connect_timeout)?;
-        let store = self.source.open(&self.settings, self.schema.as_deref())?;
+        let store = self.source.open(&self.settings)?;
         let owner = self.owner.unwrap_or_else(default_owner);
         check_owner(&owner)?;
         let listener = self.listener.map(Listener::start).transpose().map_err(|error| LockError::Store {

@@ -1,11 +1,26 @@
+//! Chooses the store.
+
 use std::sync::Arc;
 
+use super::settings::Setting::{ConnectTimeout, Prefix, ReplicaAcks, SkipCheck, Tls};
+use super::settings::{Setting, Settings};
 use crate::error::invalid;
 use crate::store::Store;
-#[cfg(feature = "postgres")]
-use crate::stores::postgres;
 use crate::stores::{MemoryStore, redis};
 use crate::{LockError, events};
+
+type Opened = Result<Arc<dyn Store>, LockError>;
+type Open = fn(&str, &Settings) -> Opened;
+
+/// Each store with its URL schemes.
+const STORES: &[(&[&str], Open)] = &[
+    (redis::SCHEMES, |url, settings| open_redis(&redis::Source::Url(url.to_owned()), settings)),
+    (&["postgres", "postgresql"], open_postgres),
+    (&["memory"], open_memory),
+];
+
+/// Tests swap the store and keep the rest of the builder, so these are no error without a server.
+const HARMLESS: &[Setting] = &[Prefix, ConnectTimeout, SkipCheck];
 
 /// Where the locks are.
 pub(super) enum Source {
@@ -16,35 +31,64 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Makes the store. A URL chooses which one. `schema` is that of the tables, if there are any.
-    pub(super) fn open(&self, settings: &redis::Settings, schema: Option<&str>) -> Result<Arc<dyn Store>, LockError> {
-        #[cfg(feature = "postgres")]
-        if let Source::Url(url) = self
-            && postgres::is_url(url)
-        {
-            return open_postgres(url, settings, schema.unwrap_or("public"));
-        }
-        if schema.is_some() {
-            return Err(invalid("schema", "only PostgreSQL has one: use a URL that begins with `postgres://`"));
-        }
+    /// Makes the store. Nothing is sent yet.
+    pub(super) fn open(&self, settings: &Settings) -> Opened {
         match self {
             Source::Unset => Err(invalid("url", "none is set; call `.url(\"redis://host\")` on the builder")),
-            Source::Store(store) => settings.refuse_for("a store of your own").map(|()| store.clone()),
-            Source::Url(url) if url.trim_end_matches('/').eq_ignore_ascii_case("memory:") => {
-                settings.refuse_for("`memory://`")?;
-                events::in_memory();
-                Ok(Arc::new(MemoryStore::new()))
-            }
-            Source::Url(url) => redis::open(&redis::Source::Url(url.clone()), settings),
-            Source::Redis(source) => redis::open(source, settings),
+            Source::Url(url) => open_url(url, settings),
+            Source::Redis(source) => open_redis(source, settings),
+            Source::Store(store) => settings.check("a store of your own", &[], HARMLESS).map(|()| store.clone()),
         }
     }
 }
 
+fn open_url(url: &str, settings: &Settings) -> Opened {
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme).or(is_memory(url).then_some("memory"));
+    let scheme = scheme.unwrap_or_default().to_ascii_lowercase();
+    if let Some((_, open)) = STORES.iter().find(|(schemes, _)| schemes.contains(&scheme.as_str())) {
+        return open(url, settings);
+    }
+    // The error doesn't quote the URL, because it may have a password.
+    let known: Vec<_> =
+        STORES.iter().flat_map(|(schemes, _)| *schemes).map(|scheme| format!("`{scheme}://`")).collect();
+    Err(invalid("url", format!("it must begin with one of {}", known.join(", "))))
+}
+
+fn open_redis(source: &redis::Source, settings: &Settings) -> Opened {
+    settings.check("Redis", &[Prefix, ConnectTimeout, Tls, ReplicaAcks, SkipCheck], &[])?;
+    let settings = redis::Settings {
+        prefix: settings.prefix.clone(),
+        connect_timeout: settings.connect_timeout,
+        certificates: settings.certificates.clone(),
+        replica_acks: settings.replica_acks,
+        skipped_checks: settings.skipped_checks.clone(),
+    };
+    redis::open(source, &settings)
+}
+
 #[cfg(feature = "postgres")]
-fn open_postgres(url: &str, settings: &redis::Settings, schema: &str) -> Result<Arc<dyn Store>, LockError> {
-    settings
-        .refuse_options_of_redis("PostgreSQL", "services that share a database need different schemas: see `schema`")?;
-    let redis::Settings { connect_timeout, certificates, .. } = settings;
-    postgres::open(url, &postgres::Settings { schema, connect_timeout: *connect_timeout, certificates })
+fn open_postgres(url: &str, settings: &Settings) -> Opened {
+    use crate::stores::postgres;
+
+    settings.check("PostgreSQL", &[Setting::Schema, ConnectTimeout, Tls], &[])?;
+    let (schema, certificates) = (settings.schema.as_deref().unwrap_or("public"), &settings.certificates);
+    postgres::open(url, &postgres::Settings { schema, connect_timeout: settings.connect_timeout, certificates })
+}
+
+#[cfg(not(feature = "postgres"))]
+fn open_postgres(_: &str, _: &Settings) -> Opened {
+    Err(invalid("url", "`postgres://` needs the feature `postgres` of distlock"))
+}
+
+fn open_memory(url: &str, settings: &Settings) -> Opened {
+    if !is_memory(url) {
+        return Err(invalid("url", "`memory://` takes nothing behind it"));
+    }
+    settings.check("`memory://`", &[], HARMLESS)?;
+    events::in_memory();
+    Ok(Arc::new(MemoryStore::new()))
+}
+
+fn is_memory(url: &str) -> bool {
+    url.trim_end_matches('/').eq_ignore_ascii_case("memory:")
 }

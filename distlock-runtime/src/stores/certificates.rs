@@ -16,7 +16,7 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     /// The option of the builder that was used, if any.
-    pub(super) fn option(&self) -> Option<&'static str> {
+    pub(crate) fn option(&self) -> Option<&'static str> {
         let client = self.client.as_ref().map(|_| "client_certificate");
         self.roots.as_ref().map(|_| "root_certificates").or(client)
     }

@@ -17,7 +17,6 @@ use self::connection::Target;
 pub(crate) use self::errors::explain;
 pub use self::migrate::migration;
 use self::store::PostgresStore;
-pub(crate) use self::url::is_one as is_url;
 use super::certificates::Certificates;
 use crate::LockError;
 use crate::error::invalid;

@@ -23,6 +23,7 @@ use self::topology::store::RedisStore;
 use self::transport::checks::Checks;
 pub use self::transport::checks::ServerCheck;
 use self::transport::connector::{Setup, Target};
+pub(crate) use self::urls::SCHEMES;
 use self::urls::redlock as several;
 use crate::LockError;
 use crate::error::invalid;
@@ -31,7 +32,7 @@ use crate::stores::certificates::Certificates;
 
 /// Where Redis is.
 pub(crate) enum Source {
-    /// Any URL but `memory://`.
+    /// A URL with one of the [`SCHEMES`].
     Url(String),
     /// The URLs of independent servers.
     Redlock(Vec<String>),
@@ -47,18 +48,6 @@ pub(crate) struct Settings {
     /// How many replicas must confirm a lock.
     pub(crate) replica_acks: u32,
     pub(crate) skipped_checks: Vec<ServerCheck>,
-}
-
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            prefix: "lock:".to_owned(),
-            connect_timeout: Duration::from_secs(2),
-            certificates: Certificates::default(),
-            replica_acks: 0,
-            skipped_checks: Vec::new(),
-        }
-    }
 }
 
 /// Makes a store. Nothing is sent before the store is used.
@@ -93,32 +82,6 @@ pub(crate) fn open(source: &Source, settings: &Settings) -> Result<Arc<dyn Store
 }
 
 impl Settings {
-    /// Refuses options that only Redis has, for a lock manager with PostgreSQL.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn refuse_options_of_redis(&self, place: &str, instead_of_prefix: &str) -> Result<(), LockError> {
-        let Settings { prefix, replica_acks, skipped_checks, .. } = self;
-        let used = [
-            ("prefix", *prefix != Settings::default().prefix, instead_of_prefix),
-            (
-                "replica_acks",
-                *replica_acks > 0,
-                "the server itself can wait for its replicas: see `synchronous_standby_names`",
-            ),
-            ("skip_check", !skipped_checks.is_empty(), "these checks are for Redis"),
-        ];
-        let used = used.into_iter().find(|(_, is_used, _)| *is_used);
-        used.map_or(Ok(()), |(option, _, fix)| Err(invalid(option, format!("{place} doesn't have it; {fix}"))))
-    }
-
-    /// Refuses options of connections and replicas, for a store at another `place`.
-    pub(crate) fn refuse_for(&self, place: &str) -> Result<(), LockError> {
-        self.certificates.none_for(&format!("{place} asks for no TLS"))?;
-        if self.replica_acks > 0 {
-            return Err(invalid("replica_acks", format!("{place} has no replicas; only a Redis server has")));
-        }
-        Ok(())
-    }
-
     fn setup(&self) -> Setup {
         Setup {
             prefix: self.prefix.clone(),

@@ -12,12 +12,6 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
 
-/// Whether a URL names a PostgreSQL.
-pub(crate) fn is_one(url: &str) -> bool {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-    scheme.eq_ignore_ascii_case("postgres") || scheme.eq_ignore_ascii_case("postgresql")
-}
-
 /// Reads whom to connect to, and how to encrypt that.
 pub(super) fn read(url: &str, certificates: &Certificates) -> Result<(Config, MakeRustlsConnect), LockError> {
     let (start, query) = url.split_once('?').unwrap_or((url, ""));

@@ -14,8 +14,21 @@ use uuid::Uuid;
 
 use super::{Settings, Source, open};
 use crate::store::{Acquired, Grant, Lock, Released, Renewed, Store, StoreError};
+use crate::stores::Certificates;
 
 const TTL: Duration = Duration::from_secs(30);
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            prefix: "lock:".to_owned(),
+            connect_timeout: Duration::from_secs(2),
+            certificates: Certificates::default(),
+            replica_acks: 0,
+            skipped_checks: Vec::new(),
+        }
+    }
+}
 
 /// A store that is connected.
 async fn store(url: &str) -> Arc<dyn Store> {

@@ -16,6 +16,18 @@ use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
 
+pub(crate) const SCHEMES: &[&str] = &[
+    "redis",
+    "rediss",
+    "redis+unix",
+    "unix",
+    "redis-sentinel",
+    "rediss-sentinel",
+    "redis-cluster",
+    "rediss-cluster",
+    "redlock",
+];
+
 /// The server or the service that a URL names.
 pub(super) fn target(url: &str, certificates: &Certificates) -> Result<Target, LockError> {
     let scheme = check_scheme(url)?;
@@ -52,21 +64,15 @@ fn check_parts(parts: &Parts<'_>) -> Result<(), LockError> {
 /// The scheme, if we know it.
 pub(super) fn check_scheme(url: &str) -> Result<String, LockError> {
     let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme).to_ascii_lowercase();
-    match scheme.as_str() {
-        #[cfg(not(feature = "postgres"))]
-        "postgres" | "postgresql" => {
-            Err(invalid("url", format!("`{scheme}://` needs the feature `postgres` of distlock")))
-        }
-        "memory" => Err(invalid("url", "`memory://` takes nothing behind it")),
-        "redis" | "redis+unix" | "unix" | "redis-sentinel" | "redis-cluster" => Ok(scheme),
-        "rediss" | "rediss-sentinel" | "rediss-cluster" if cfg!(feature = "tls") => Ok(scheme),
-        "rediss" | "rediss-sentinel" | "rediss-cluster" => {
-            Err(invalid("url", format!("`{scheme}://` needs the feature `tls` of distlock")))
-        }
+    if scheme == "redlock" || !SCHEMES.contains(&scheme.as_str()) {
         // The error doesn't quote the URL, because it may have a password.
-        _ => {
-            let schemes = "`redis://`, `rediss://`, `redis+unix://`, `redis-sentinel://`, `redis-cluster://`, `redlock://`, `postgres://` or `memory://`";
-            Err(invalid("url", format!("it must begin with {schemes}")))
-        }
+        return Err(invalid(
+            "url",
+            "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
+        ));
     }
+    if scheme.starts_with("rediss") && !cfg!(feature = "tls") {
+        return Err(invalid("url", format!("`{scheme}://` needs the feature `tls` of distlock")));
+    }
+    Ok(scheme)
 }

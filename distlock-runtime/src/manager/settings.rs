@@ -1,0 +1,86 @@
+//! The builder's settings for its store.
+
+use std::time::Duration;
+
+use crate::error::invalid;
+use crate::stores::{Certificates, ServerCheck};
+use crate::{LockError, events};
+
+const PREFIX: &str = "lock:";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Settings {
+    pub(super) prefix: String,
+    pub(super) schema: Option<String>,
+    pub(super) connect_timeout: Duration,
+    pub(super) certificates: Certificates,
+    pub(super) replica_acks: u32,
+    pub(super) skipped_checks: Vec<ServerCheck>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            prefix: PREFIX.to_owned(),
+            schema: None,
+            connect_timeout: CONNECT_TIMEOUT,
+            certificates: Certificates::default(),
+            replica_acks: 0,
+            skipped_checks: Vec::new(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setting {
+    Prefix,
+    Schema,
+    ConnectTimeout,
+    Tls,
+    ReplicaAcks,
+    SkipCheck,
+}
+
+impl Settings {
+    /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored ones.
+    pub(super) fn check(&self, store: &str, uses: &[Setting], ignores: &[Setting]) -> Result<(), LockError> {
+        for (setting, option) in self.changed().filter(|(setting, _)| !uses.contains(setting)) {
+            if !ignores.contains(&setting) {
+                return Err(invalid(option, format!("{store} doesn't have it; {}", setting.purpose())));
+            }
+            events::setting_ignored(option, store);
+        }
+        Ok(())
+    }
+
+    /// The settings that differ from their default, each with its method on the builder.
+    fn changed(&self) -> impl Iterator<Item = (Setting, &'static str)> {
+        let Settings { prefix, schema, connect_timeout, certificates, replica_acks, skipped_checks } = self;
+        let changed = [
+            (prefix != PREFIX).then_some((Setting::Prefix, "prefix")),
+            schema.is_some().then_some((Setting::Schema, "schema")),
+            (*connect_timeout != CONNECT_TIMEOUT).then_some((Setting::ConnectTimeout, "connect_timeout")),
+            certificates.option().map(|option| (Setting::Tls, option)),
+            (*replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
+            (!skipped_checks.is_empty()).then_some((Setting::SkipCheck, "skip_check")),
+        ];
+        changed.into_iter().flatten()
+    }
+}
+
+impl Setting {
+    fn purpose(self) -> &'static str {
+        match self {
+            Setting::Prefix => {
+                "it is for Redis, and services that share a database need different schemas: see `schema`"
+            }
+            Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
+            Setting::ConnectTimeout => "it is for stores that distlock connects to",
+            Setting::Tls => {
+                "certificates are for a URL that begins with `rediss://`, `rediss-sentinel://` or `postgres://`"
+            }
+            Setting::ReplicaAcks => "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`",
+            Setting::SkipCheck => "these checks are for Redis",
+        }
+    }
+}
