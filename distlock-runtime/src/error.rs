@@ -36,7 +36,7 @@ pub enum LockError {
         /// `web-1/3121 and 4 others`.
         ///
         /// If the lock is free but another caller is next, this names that caller: `web-1/3121, which waits for it`. If `wait` was over before
-        /// Redis had named anybody, this is `another caller`.
+        /// the store had named anybody, this is `another caller`.
         holder: String,
         /// After what time the lock is free, if its holder has crashed. A living holder renews it. Of several readers this is the
         /// longest time, and of several permits the shortest.
@@ -116,7 +116,7 @@ pub enum LockError {
         /// What is wrong with the result.
         reason: String,
     },
-    /// Redis couldn't be reached, didn't answer, or refused the request.
+    /// The store couldn't be reached, didn't answer, or refused the request.
     #[non_exhaustive]
     Store {
         /// What distlock tried, for example ``acquire lock `order:42` ``.
@@ -138,7 +138,7 @@ pub enum LockError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// Redis no longer has this call's token: the lock expired, or somebody deleted it.
+    /// The store no longer has this call's token: the lock expired, or somebody deleted it.
     Gone,
     /// The lease ended, and no renewal had been confirmed.
     Expired,
@@ -172,7 +172,7 @@ impl LockError {
         matches!(self, LockError::InvalidKey { .. })
     }
 
-    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, or Redis didn't
+    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, or the store didn't
     /// answer. A lost lock isn't transient, because the function has run in part.
     pub fn is_transient(&self) -> bool {
         match self {

@@ -22,7 +22,7 @@ use std::fmt;
 /// The tokens of one key always rise. This holds after a release, an expiry or `FLUSHALL`. It also holds after a restart without
 /// saved data, and after a failover that lost the last writes.
 ///
-/// The reason is that a token is at least the time of the Redis server, in microseconds. So a server that takes over must have
+/// The reason is that a token is at least the time of the store, in microseconds. So a server that takes over must have
 /// the right time: its clock may be behind by no more than the failover took.
 ///
 /// Tokens of different keys can't be compared. A token is at most 2⁵³, so it fits into an `i64` and into a JSON number.

@@ -145,7 +145,7 @@ impl Lease {
 
     /// Returns the token of this acquisition: a UUID, which the log shows, too.
     ///
-    /// Redis shows it, too. Calls of one process that pass the lock on to each other share the token.
+    /// The store shows it, too. Calls of one process that pass the lock on to each other share the token.
     pub fn token(&self) -> &str {
         self.0.acquisition.token()
     }
@@ -160,7 +160,7 @@ impl Lease {
 
     /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was lost or released.
     ///
-    /// The lease ends a little earlier than the lock in Redis, so that your function stops in time.
+    /// The lease ends a little earlier than the lock in the store, so that your function stops in time.
     pub fn remaining(&self) -> Duration {
         match (self.0.state.phase(), self.0.outer.iter().map(Lease::remaining).min()) {
             (Phase::Until(_), Some(of_outer)) => of_outer,

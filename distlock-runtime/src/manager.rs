@@ -56,7 +56,7 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if the URL can't be used.
-    /// - [`LockError::Store`] if Redis can't be reached within two seconds.
+    /// - [`LockError::Store`] if the store can't be reached within two seconds.
     ///
     /// # Cancel safety
     ///
@@ -116,7 +116,7 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if it isn't a key.
-    /// - [`LockError::Store`] if Redis can't be reached, or refuses the request.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
     /// # Examples
     ///
@@ -160,7 +160,7 @@ impl LockManager {
     ///
     /// These count as running functions, too: a guard, a dropped call with `on_drop = finish`, and a closure of
     /// [`Lease::spawn_blocking`](crate::Lease::spawn_blocking). Functions with `on_lost = finish` aren't stopped,
-    /// but their locks are freed. If Redis can't be reached, this returns about two seconds after the deadline, and the locks
+    /// but their locks are freed. If the store can't be reached, this returns about two seconds after the deadline, and the locks
     /// expire.
     ///
     /// # Cancel safety

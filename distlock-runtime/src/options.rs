@@ -35,7 +35,7 @@ pub enum Mode {
     Exclusive,
     /// Any number of readers. While a writer waits for the lock, new readers have to wait, too.
     Read,
-    /// One writer and no readers. In Redis, this is the same as [`Mode::Exclusive`].
+    /// One writer and no readers. In the store, this is the same as [`Mode::Exclusive`].
     Write,
 }
 

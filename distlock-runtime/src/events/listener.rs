@@ -51,7 +51,7 @@ pub enum LockEventKind {
         /// After what time the holder's lease ends, unless it is renewed.
         remaining: Duration,
     },
-    /// An attempt failed for another reason, for example because Redis didn't answer in time.
+    /// An attempt failed for another reason, for example because the store didn't answer in time.
     #[non_exhaustive]
     Failed {
         /// What went wrong.

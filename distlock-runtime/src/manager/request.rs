@@ -42,12 +42,12 @@ impl LockRequest {
         LockRequest { engine, keys, options: Options::new() }
     }
 
-    /// Sets how long Redis keeps the lock after a crash. While the lock is held, it is renewed. Range: 100 ms to 24 h.
+    /// Sets how long the store keeps the lock after a crash. While the lock is held, it is renewed. Range: 100 ms to 24 h.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
     }
 
-    /// Sets how often to ask again if the lock is busy or Redis doesn't answer.
+    /// Sets how often to ask again if the lock is busy or the store doesn't answer.
     pub fn retry(self, retry: u32) -> Self {
         self.with(|options| options.retry(retry))
     }
@@ -94,7 +94,7 @@ impl LockRequest {
         self.with(|options| options.on_lost(on_lost))
     }
 
-    /// Sets whether [`run`](Self::run) waits until Redis has confirmed that the lock is free. Default: [`Release::Confirmed`].
+    /// Sets whether [`run`](Self::run) waits until the store has confirmed that the lock is free. Default: [`Release::Confirmed`].
     pub fn release(self, release: Release) -> Self {
         self.with(|options| options.release(release))
     }
@@ -154,7 +154,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// - [`LockError::Busy`] if somebody else holds the lock.
-    /// - [`LockError::Store`] if Redis can't be reached, or refuses the request.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     /// - [`LockError::WouldDeadlock`] inside a function that holds the same lock.
     /// - [`LockError::UpgradeNotSupported`] inside a function that shares the same lock with others.
     /// - [`LockError::InvalidKey`], [`LockError::InvalidOption`], [`LockError::ForeignValue`] and [`LockError::ShuttingDown`], as

@@ -13,10 +13,10 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Release {
-    /// Once Redis has confirmed that the lock is free.
+    /// Once the store has confirmed that the lock is free.
     ///
-    /// This is the default, because the confirmation is the last check of the lock. If Redis had lost it, the call returns
-    /// [`LockError::Lost`](crate::LockError::Lost), and not a result that another call may have overwritten. If Redis can't be reached just then,
+    /// This is the default, because the confirmation is the last check of the lock. If the store had lost it, the call returns
+    /// [`LockError::Lost`](crate::LockError::Lost), and not a result that another call may have overwritten. If the store can't be reached just then,
     /// the call returns its result without this check, after the `command_timeout` at most.
     #[default]
     Confirmed,
