@@ -9,7 +9,8 @@ use crate::workloads::Workload::{
 const HEAD: &str = "\
 This page compares distlock with hand-written code and with other libraries. Hand-written code sends `SET NX PX`, and then a script that \
 frees the lock. For PostgreSQL, it inserts a row, and then deletes it. A speed of 1 is that of this code, and 2 is twice as fast. For \
-renewals, the processor time is compared: 0.25 is four times as much.
+renewals, the processor time is compared: 0.25 is four times as much. \
+The hand-written code renews in batches on Redis, and one lock at a time on PostgreSQL.
 
 | mode | choose it if | speed on average | slowest case |
 |---|---|---:|---|

@@ -20,7 +20,7 @@ pub(crate) const MODES: &[Contender] = &[
         })
     },
     Contender {
-        choose_if: Some("calls shall take turns"),
+        choose_if: Some("calls should wait in a FIFO queue"),
         ..Contender::new("distlock, `wait`", &[Shared, Apart, Network, Contended, Postgres], |urls| run(urls, wait))
     },
     Contender {
