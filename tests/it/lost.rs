@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use distlock::{LockError, LockManager, LostReason, OnLost, distributed_lock};
+use distlock::{LostReason, OnLost, distributed_lock};
 
 use crate::calls::{Body, Call, FOR_EVER, Failure, connect, is_freed, redis_key, sees_renewals, warm_up};
 use harness::eventually::{eventually, soon};
@@ -141,16 +141,6 @@ async fn a_late_end_keeps_the_bodys_own_error() {
 }
 
 #[tokio::test]
-async fn a_body_without_renewal_is_stopped_when_its_lease_ends() {
-    let server = Server::start().await;
-    let (manager, body) = (connect(&server.url()).await, Body::default());
-    let request = manager.lock("k").ttl(Duration::from_millis(500)).watchdog(false);
-    let outcome: Result<(), Failure> = soon("the call to end", request.run(body.clone().future(Ok(())))).await;
-    assert_eq!(outcome.unwrap_err().lost(), LostReason::Expired);
-    assert!(!body.is_running());
-}
-
-#[tokio::test]
 async fn a_late_release_by_hand_says_lost_and_leaves_the_successor_alone() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
@@ -178,39 +168,7 @@ async fn a_guard_dropped_late_leaves_the_successor_alone() {
     assert_eq!(server.get(&redis_key("k")).await.as_deref(), Some("another/holder"));
 }
 
-async fn stuck(manager: LockManager, body: Body) -> Result<(), Failure> {
-    let request = manager.lock("k").ttl(Duration::from_millis(600)).max_hold(Duration::from_secs(2));
-    request.run(body.future(Ok(()))).await
-}
-
-#[tokio::test]
-async fn a_stuck_body_is_stopped_after_its_longest_hold() {
-    let server = Server::start().await;
-    let (manager, body) = (connect(&server.url()).await, Body::default());
-    let begin = Instant::now();
-    let failure = soon("the call to end", stuck(manager.clone(), body.clone())).await.unwrap_err();
-    let Failure::Lock(LockError::Lost { reason, held_for, .. }) = failure else { panic!("{failure:?}") };
-    assert_eq!(reason, LostReason::HeldTooLong);
-    // It was renewed for so long, which is more than three of its leases, and no longer: the upper bound is loose, since
-    // ten tests share two cores.
-    assert!(held_for >= Duration::from_millis(1_900), "stopped after {held_for:?} already");
-    assert!(begin.elapsed() < Duration::from_secs(5), "stopped only after {:?}", begin.elapsed());
-    assert!(!body.is_running());
-    is_freed(&server, "k").await;
-    manager.lock("k").acquire().await.unwrap().release().await.unwrap();
-}
-
-/// What is left of a lease that `max_hold` cuts short.
-#[tokio::test]
-async fn remaining_knows_of_max_hold() {
-    let ttl = Duration::from_secs(2);
-    let guard = LockManager::in_memory().lock("k").ttl(ttl).max_hold(ttl).acquire().await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1500)).await; // 500 ms before the end
-    let remaining = guard.lease().remaining();
-    assert!(remaining <= Duration::from_millis(500), "{remaining:?} are said to remain of the last 500 ms");
-}
-
-/// The same on a real server and a link that lets the replies through just when leases end.
+/// A link lets the replies through just when leases end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_lease_that_ends_is_told_of_also_when_answers_come_at_its_very_end() {
     let server = Server::start().await;

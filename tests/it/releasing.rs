@@ -33,16 +33,6 @@ async fn a_release_that_has_to_connect_first_is_bounded_by_the_command_timeout()
     assert!(took < Duration::from_secs(5), "the result was delayed by {took:?}; the command timeout is 200 ms");
 }
 
-#[tokio::test]
-async fn a_release_never_outlasts_the_lease() {
-    let server = Server::start().await;
-    let link = Proxy::start(&server).await;
-    let patient = LockManager::builder().url(link.url()).connect_timeout(Duration::from_secs(20));
-    let manager = patient.command_timeout(Duration::from_secs(20)).build().await.unwrap();
-    let took = release_behind_a_cut(&link, &manager, Duration::from_millis(900)).await;
-    assert!(took < Duration::from_secs(5), "the result was delayed by {took:?}; the ttl is 900 ms");
-}
-
 /// Both sendings of a release share one timeout, also where the server had forgotten the script.
 #[tokio::test]
 async fn a_release_by_source_takes_no_second_timeout() {

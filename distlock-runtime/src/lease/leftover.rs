@@ -23,6 +23,8 @@ pub(super) struct Leftover {
     refused_at: Option<Time>,
     /// Set if a call is releasing the locks in the background. It's dropped when they are free.
     pending: Option<PendingRelease>,
+    /// Whether the next local caller may take the locks over.
+    pub(super) is_parked: bool,
     /// Whether the release has been reported, so that repeating it says nothing new.
     pub(super) is_reported: bool,
     /// When the store frees the locks by itself.
@@ -61,11 +63,17 @@ impl Leftover {
             holder: None,
             refused_at: None,
             pending: None,
+            is_parked: false,
             is_reported: false,
             expires,
             until: expires,
             streak,
         }
+    }
+
+    /// Locks that are kept for the next local caller.
+    pub(super) fn parked(acquisition: Acquisition) -> Leftover {
+        Leftover { is_parked: true, ..Leftover::new(acquisition) }
     }
 
     /// Locks that a call is releasing in the background.

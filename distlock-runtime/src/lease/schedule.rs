@@ -87,6 +87,12 @@ impl Schedule {
         Ok(due)
     }
 
+    /// Takes back the lock with this token, if it waits for the next local caller.
+    pub(super) fn take_parked(&mut self, token: &str) -> Option<Leftover> {
+        let (due, _) = self.leftovers.iter().find(|(_, one)| one.is_parked && one.acquisition.has_token(token))?;
+        self.take_back(*due)
+    }
+
     /// Takes back what was added, unless it was due meanwhile.
     pub(super) fn take_back(&mut self, due: Due) -> Option<Leftover> {
         self.leftovers.remove(&due)

@@ -4,6 +4,7 @@ use tokio::sync::Notify;
 
 use super::leftover::Leftover;
 use super::schedule::{Schedule, Work};
+use crate::LostReason;
 use crate::clock::Time;
 use crate::store::Store;
 
@@ -71,6 +72,19 @@ impl Shared {
             self.wake.notify_one();
         }
         changed
+    }
+
+    /// The store no longer has this token. Stops the call that holds the lock now, or keeps the next local caller from taking it over.
+    pub(super) fn lose(&self, token: &str) {
+        let mut state = self.lock();
+        let (lease, parked) = (state.schedule.with_token(token), state.schedule.take_parked(token));
+        drop(state);
+        if let Some(lease) = lease {
+            lease.lose(LostReason::Gone, 0);
+        }
+        if let Some(parked) = parked {
+            self.release(parked, Time::now());
+        }
     }
 
     /// Has a leftover released at `at`.

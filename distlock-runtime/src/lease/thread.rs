@@ -9,7 +9,7 @@ use super::renewals::Renewals;
 use super::shared::Shared;
 use crate::clock::Time;
 use crate::store::Store;
-use crate::{LostReason, task};
+use crate::task;
 
 /// Starts the watchdog's thread.
 pub(super) fn start(shared: Arc<Shared>) -> io::Result<Handle> {
@@ -34,9 +34,8 @@ async fn work(shared: Arc<Shared>) {
 /// Runs what the store does in the background, and tells the leases that it reports as lost.
 async fn run_in_background(store: Arc<dyn Store>, shared: Weak<Shared>) {
     let lost = move |token: &str| {
-        let lease = shared.upgrade().and_then(|shared| shared.lock().schedule.with_token(token));
-        if let Some(lease) = lease {
-            lease.lose(LostReason::Gone, 0);
+        if let Some(shared) = shared.upgrade() {
+            shared.lose(token);
         }
     };
     store.run_in_background(Arc::new(lost)).await;

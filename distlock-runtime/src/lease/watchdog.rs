@@ -119,7 +119,7 @@ impl Watchdog {
 
     /// Keeps locks for the next caller of this process, for a second at most. Nothing if that isn't possible.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
-        self.park_leftover(Leftover::new(acquisition.clone()))
+        self.park_leftover(Leftover::parked(acquisition.clone()))
     }
 
     /// Does the same while a call releases the locks in the background. If it doesn't get that done in a second, the watchdog does.

@@ -25,6 +25,9 @@ impl Judge {
     /// A function is about to take a step.
     pub(super) fn step(&mut self, lease: &Lease, link: &Link) {
         self.note(format!("step under {}", lease.token()));
+        if !lease.is_held() {
+            self.found(&format!("{} works under a lease that is over", lease.token()));
+        }
         for key in lease.request().keys.iter() {
             let (root, key) = (lease.root_of(key), key.as_str());
             let holders = link.server.step(|store| store.holders(key));

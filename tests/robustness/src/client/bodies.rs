@@ -93,6 +93,8 @@ impl Worker {
             }
             return until.max(deadline);
         }
+        // The watchdog's thread may find a loss between the start of the body and its first look. Lateness counts from that look.
+        let deadline = if deadline == 0 { now } else { deadline };
         let late = Duration::from_nanos(now.saturating_sub(deadline));
         if late > ONE_POLL && !is_interrupted() {
             self.journal.note(&self.name, &format!("late {} {}", keys[0], late.as_nanos()));

@@ -1,0 +1,54 @@
+//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s and the command timeout 1 s.
+
+mod acquiring;
+mod hand_over;
+mod leases;
+mod shutdown;
+
+use std::future::pending;
+use std::time::Duration;
+
+use super::{APPLICATION, Process, age, beside, run};
+use crate::test_util::TestStore;
+use crate::{LockError, LockManager, LostReason};
+
+/// Runs `script` under several seeds, so in several orders of its tasks.
+fn scenario(script: impl AsyncFn(LockManager, TestStore)) {
+    for seed in 0..20 {
+        let process = async {
+            let store = TestStore::new();
+            let locks = manager(&store).await;
+            // The watchdog starts up before time moves on.
+            for _ in 0..5 {
+                tokio::task::yield_now().await;
+            }
+            tokio::time::timeout(ms(86_400_000), script(locks, store)).await.expect("the scenario hangs");
+        };
+        run(seed, || Process::new(0, 0.0).enter(APPLICATION, || beside(process)));
+    }
+}
+
+async fn manager(store: &TestStore) -> LockManager {
+    LockManager::builder().store(store.clone()).build().await.unwrap()
+}
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+async fn work(time: Duration) -> Result<(), LockError> {
+    tokio::time::sleep(time).await;
+    Ok(())
+}
+
+async fn hang() -> Result<(), LockError> {
+    pending().await
+}
+
+/// Why and when a call lost its lock.
+async fn loss(call: impl Future<Output = Result<(), LockError>>) -> (LostReason, Duration) {
+    match call.await {
+        Err(LockError::Lost { reason, .. }) => (reason, age()),
+        other => panic!("not lost: {other:?}"),
+    }
+}
