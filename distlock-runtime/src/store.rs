@@ -313,6 +313,7 @@ pub struct Unsupported {
 }
 
 /// Several lock managers can share a store.
+#[deny(clippy::missing_trait_methods)]
 impl<S: Store + ?Sized> Store for Arc<S> {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         (**self).check(lock)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use distlock::FencingToken;
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported,
 };
@@ -99,6 +100,7 @@ impl ClientStore {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
 impl Store for ClientStore {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         self.store.check(lock)
@@ -140,6 +142,30 @@ impl Store for ClientStore {
             };
             self.store.release(locks, &answer).await;
         })
+    }
+
+    fn may_overtake(&self) -> bool {
+        self.store.may_overtake()
+    }
+
+    fn schema(&self) -> Option<Arc<str>> {
+        self.store.schema()
+    }
+
+    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.store.migrate()
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        self.store.fencing_token(lock)
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.store.result(lock)
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        self.store.forget(lock)
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
