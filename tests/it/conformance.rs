@@ -27,12 +27,6 @@ async fn redis_keeps_the_rules() {
 }
 
 #[tokio::test]
-async fn valkey_keeps_the_rules() {
-    let server = Server::options().valkey().start().await;
-    conformance::check(connect(&server.url()).await.store()).await;
-}
-
-#[tokio::test]
 async fn a_cluster_keeps_the_rules() {
     let cluster = Cluster::start(3, 0).await;
     let locks = connect(&cluster.url()).await;

@@ -23,7 +23,7 @@ fn warnings(server: &Server) -> Vec<String> {
     events::seen_with(Level::WARN, &server.address()).into_iter().filter(|text| text.contains("\"check\"")).collect()
 }
 
-fn once(server: &Server, check: ServerCheck, part: &str) {
+pub(crate) fn once(server: &Server, check: ServerCheck, part: &str) {
     let warnings = warnings(server);
     let about: Vec<_> = warnings.iter().filter(|text| text.contains(&format!("{check:?}"))).collect();
     assert!(about.len() == 1 && about[0].contains(part), "{check:?}, {part}: {warnings:?}");
@@ -53,11 +53,7 @@ async fn each_danger_is_told() {
     replica.readonly().await;
     connect(&replica.url()).await;
     once(&replica, ServerCheck::Role, "is a replica");
-    let without_scripts = sound().valkey().directive("enable-module-command", "yes").start().await;
-    without_scripts.query::<()>(cmd("MODULE").arg("UNLOAD").arg("lua")).await.unwrap();
-    connect(&without_scripts.url()).await;
-    once(&without_scripts, ServerCheck::Scripts, "load its module for Lua");
-    for server in [any, expiring, forgetful, replica, without_scripts] {
+    for server in [any, expiring, forgetful, replica] {
         assert_eq!(warnings(&server).len(), 1, "{:?}", warnings(&server));
     }
 }

@@ -57,6 +57,7 @@ mod lost;
 mod misuse;
 #[cfg(feature = "thorough")]
 mod msrv;
+#[cfg(feature = "thorough")]
 mod native;
 mod nesting;
 mod observing;

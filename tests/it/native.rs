@@ -1,9 +1,10 @@
-//! Servers that compare and delete, or compare and set, in one command.
+//! Valkey 9 and Redis 8, which compare and delete, or compare and set, in one command.
 
 use std::time::Duration;
 
-use distlock::LockManager;
+use distlock::{LockError, LockManager, Mode, ServerCheck, conformance};
 use redis::cmd;
+use rstest::rstest;
 
 use crate::calls::{Call, FOR_EVER, brisk, connect, redis_key, sees_renewals};
 use harness::eventually::{eventually, soon};
@@ -32,11 +33,48 @@ async fn take_and_free(server: &Server, url: &str) {
     assert_eq!(server.get(&redis_key("k")).await, None);
 }
 
+#[rstest]
+#[case::valkey(Options::default().valkey())]
+#[case::redis_8(Options::default().redis_8())]
 #[tokio::test]
-async fn a_free_lock_needs_no_script() {
-    let server = Server::options().valkey().start().await;
+async fn conforms(#[case] options: Options) {
+    let server = options.start().await;
+    conformance::check(connect(&server.url()).await.store()).await;
+}
+
+#[rstest]
+#[case::valkey(Options::default().valkey())]
+#[case::redis_8(Options::default().redis_8())]
+#[tokio::test]
+async fn a_lock_that_a_reader_took_over_is_lost(#[case] options: Options) {
+    let server = options.start().await;
+    let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
+    let call = locks.lock("k").ttl(FOR_EVER).run(async {
+        server.del(&redis_key("k")).await;
+        other.lock("k").mode(Mode::Read).acquire().await
+    });
+    assert!(matches!(call.await, Err(LockError::Lost { .. })));
+}
+
+#[rstest]
+#[case::valkey(Options::default().valkey())]
+#[case::redis_8(Options::default().redis_8())]
+#[tokio::test]
+async fn a_missing_key_pattern_is_named(#[case] options: Options) {
+    let server = options.user("locks on >password ~other:* &* +@all").start().await;
+    let locks = connect(&format!("redis://locks:password@{}", server.address())).await;
+    let error = locks.lock("k").acquire().await.unwrap_err().to_string();
+    assert!(error.contains("`~lock:*`"), "{error}");
+}
+
+#[rstest]
+#[case::valkey(Options::default().valkey(), "delifeq")]
+#[case::redis_8(Options::default().redis_8(), "delex")]
+#[tokio::test]
+async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: &str) {
+    let server = options.start().await;
     take_and_free(&server, &server.url()).await;
-    assert_eq!(calls(&server, "delifeq").await, (6, 0));
+    assert_eq!(calls(&server, command).await, (6, 0));
     assert_eq!(calls(&server, "evalsha").await, (0, 0));
 }
 
@@ -72,6 +110,14 @@ async fn without_lua() -> Server {
     let server = Server::options().valkey().directive("enable-module-command", "yes").start().await;
     server.query::<()>(cmd("MODULE").arg("UNLOAD").arg("lua")).await.unwrap();
     server
+}
+
+#[tokio::test]
+async fn missing_lua_is_logged() {
+    crate::events::listen();
+    let server = without_lua().await;
+    connect(&server.url()).await;
+    crate::inspecting::once(&server, ServerCheck::Scripts, "load its module for Lua");
 }
 
 #[tokio::test]

@@ -55,7 +55,14 @@ impl Options {
 
     /// Starts a Valkey 9 in place of a Redis 7.
     pub fn valkey(mut self) -> Self {
-        self.program = Some("valkey-server");
+        self.program =
+            Some(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/valkey-server-9.1/bin/valkey-server"));
+        self
+    }
+
+    /// Starts a Redis 8 in place of a Redis 7. `cargo xtask needs` installs it, and Valkey.
+    pub fn redis_8(mut self) -> Self {
+        self.program = Some(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/redis-server-8/bin/redis-server"));
         self
     }
 

@@ -1,5 +1,6 @@
 //! The project's own chores. `cargo xtask test` is what CI runs, so that a green run here is a green run there.
 
+mod conda;
 mod needs;
 mod steps;
 
@@ -27,7 +28,7 @@ fn main() -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
         ["test"] => steps::run_all(),
-        ["needs"] => needs::install_missing(),
+        ["needs"] => needs::install_missing().and_then(|()| conda::install_servers().map(drop)),
         ["robustness", options @ ..] => steps::robustness(options),
         ["compare", options @ ..] => steps::compare(options),
         [] | ["help" | "--help" | "-h"] => {

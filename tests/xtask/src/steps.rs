@@ -5,7 +5,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::needs;
+use crate::{conda, needs};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
@@ -57,7 +57,7 @@ const GROUPS: &[Group] = &[
     }],
     &[Step {
         name: "unit and integration tests",
-        command: "cargo test --workspace --all-features --lib --bins --examples --tests -- --skip postgres::",
+        command: "cargo test --workspace --all-features --lib --bins --examples --tests -- --skip postgres:: --skip native::",
         env: &[],
     }],
     // Its servers need more of the machine. Beside them, tests of short leases would have too little time.
@@ -165,7 +165,20 @@ fn run_steps(times: &mut Vec<(&'static str, Duration)>) -> Result<(), String> {
             steps => run_side_by_side(steps, times)?,
         }
     }
+    timed(times, "tests of Valkey 9 and Redis 8", test_new_servers)?;
     timed(times, "an application with its own redis", run_application)
+}
+
+fn test_new_servers() -> Result<(), String> {
+    let mut tests = cargo();
+    tests.current_dir(ROOT).args(["test", "--workspace", "--all-features", "--test", "it", "--", "native::"]);
+    if conda::install_servers()? {
+        return needs::succeed(&mut tests);
+    }
+    println!("\n==> NOT RUN, because there is no micromamba to install their servers:");
+    needs::succeed(tests.arg("--list"))?;
+    let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
+    if is_ci { Err("CI must run all tests; install micromamba".to_owned()) } else { Ok(()) }
 }
 
 /// Runs an application that depends on `redis` itself: on the version in our lock file, and on the oldest one that we allow.

@@ -17,6 +17,7 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         _ if is_about_certificates(&error) => StoreError::permanent(text),
         _ if error.is_connection_dropped() => StoreError::interrupted(text),
         ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => StoreError::unanswered(text),
+        _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
         ErrorKind::Server(kind) => server(kind, &error, text),
         ErrorKind::Extension => extension(&error, text),
         _ => StoreError::permanent(text),
@@ -59,13 +60,13 @@ fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> O
             |command| format!("the right `+{}`", command.to_ascii_lowercase()),
         ));
     }
-    if !detail.contains("no permissions") && !detail.contains("can't access") {
+    if !detail.to_ascii_lowercase().contains("no permissions") && !detail.contains("can't access") {
         return None;
     }
-    if detail.contains("the keys") {
+    if detail.contains("the keys") || detail.contains("a key") {
         return Some(format!("the right `~{prefix}*`"));
     }
-    detail.contains("the channels").then(|| format!("the right `&{prefix}*`"))
+    (detail.contains("the channels") || detail.contains("a channel")).then(|| format!("the right `&{prefix}*`"))
 }
 
 /// Explains an error while connecting, when no command can have been carried out.
@@ -123,7 +124,6 @@ fn server(kind: ServerErrorKind, error: &RedisError, text: String) -> StoreError
 
 fn extension(error: &RedisError, text: String) -> StoreError {
     match error.code() {
-        _ if is_wrong_type(error) => StoreError::foreign("a value that is not a string"),
         Some("NOFENCE") => {
             let key = error.detail().unwrap_or_default();
             StoreError::permanent(format!(
@@ -252,7 +252,8 @@ pub(crate) fn is_refusal(error: &RedisError) -> bool {
 }
 
 pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
-    error.code() == Some("WRONGTYPE")
+    // `DELEX` has a text of its own.
+    error.code() == Some("WRONGTYPE") || mentions(error, "Key should be of string type")
 }
 
 fn mentions(error: &RedisError, text: &str) -> bool {
