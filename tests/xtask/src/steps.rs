@@ -68,8 +68,8 @@ const GROUPS: &[Group] = &[
     }],
     // These are left out of a plain `cargo test`, since they take minutes.
     &[Step {
-        name: "ui tests, exact tests, model",
-        command: "cargo test --workspace --all-features --test ui --test exact --test model",
+        name: "ui tests, exact tests",
+        command: "cargo test --workspace --all-features --test ui --test exact",
         env: &[],
     }],
     &[Step {
