@@ -130,7 +130,7 @@ impl LockGuard {
         self.lease.request().terms.ttl
     }
 
-    /// Frees the lock, and waits until Redis has confirmed it. This takes no longer than the command timeout, and no longer than
+    /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the command timeout, and no longer than
     /// the rest of the lease. While a closure of [`Lease::spawn_blocking`] runs, this returns at once, and the lock is freed after it.
     ///
     /// # Errors

@@ -9,10 +9,9 @@ use std::process::ExitCode;
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
-  test      what CI runs: installs what the tests need from Debian's packages where it is missing
-            (redis-server, libfaketime, openssl, postgresql, prometheus), then formatting, clippy, documentation, all tests, a
-            minute of simulated schedules, the packages, the quickstart, the drill in short, a minute of faults at random, an
-            application with its own `redis`
+  test      what CI runs, with fixed seeds: lints, every store, the examples, a minute of faults. It installs missing servers:
+            Debian's packages as root, and Valkey 9 and Redis 8 from conda-forge into target/, if there is micromamba
+  full      the same, then the oldest Rust and `redis`, the semver check, new seeds, a soak run and planted faults
   robustness
             makes faults at random on five topologies, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
@@ -27,7 +26,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
-        ["test"] => steps::run_all(),
+        ["test"] => steps::test(),
+        ["full"] => steps::full(),
         ["needs"] => needs::install_missing().and_then(|()| conda::install_servers().map(drop)),
         ["robustness", options @ ..] => steps::robustness(options),
         ["compare", options @ ..] => steps::compare(options),

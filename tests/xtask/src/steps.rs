@@ -1,4 +1,4 @@
-//! The steps of `cargo xtask test`, in the order in which a mistake is cheapest to find.
+//! The steps of `cargo xtask test` and `cargo xtask full`, in the order in which a mistake is cheapest to find.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -51,6 +51,11 @@ const GROUPS: &[Group] = &[
         env: &[],
     }],
     &[Step {
+        name: "clippy without default features",
+        command: "cargo clippy --package distlock --no-default-features -- --deny warnings",
+        env: &[],
+    }],
+    &[Step {
         name: "documentation",
         command: "cargo doc --workspace --all-features --no-deps",
         env: &[("RUSTDOCFLAGS", "--deny warnings")],
@@ -73,9 +78,9 @@ const GROUPS: &[Group] = &[
         env: &[],
     }],
     &[Step {
-        name: "a minute of simulated schedules",
+        name: "simulated schedules",
         command: "cargo test --workspace --all-features --lib -- sim::schedules::no_promise --nocapture",
-        env: &[("SIM_SECONDS", "60")],
+        env: &[("SIM_COUNT", "3000")],
     }],
     // What a lock does on one server it does on a cluster and behind sentinels, too. Tests of links and of faults of a server
     // are not among these: a proxy is no node, and a cluster or a sentinel has tests of its own for faults. Nor are those that look
@@ -102,8 +107,8 @@ const GROUPS: &[Group] = &[
     }],
     &[
         // Fails unless each order is charged once with all lines of defence, and some are charged twice without.
-        Step { name: "drill, in short", command: "examples/drill --quick", env: &[] },
-        Step { name: "a minute of faults at random", command: "distlock-robustness --minutes 1", env: &[] },
+        Step { name: "drill, in short", command: "examples/drill --quick --seed 1", env: &[] },
+        Step { name: "a minute of faults", command: "distlock-robustness --minutes 1 --seed 1", env: &[] },
     ],
     // The comparison is a workspace of its own.
     &[Step {
@@ -116,17 +121,67 @@ const GROUPS: &[Group] = &[
         command: "cargo clippy --manifest-path tests/compare/Cargo.toml --all-targets -- --deny warnings",
         env: &[("CARGO_TARGET_DIR", TARGET)],
     }],
-    &[Step {
+];
+
+/// What `full` adds, beside the oldest `redis` and Rust.
+const FULL: &[Step] = &[
+    Step {
+        name: "semver",
+        command: "cargo semver-checks --package distlock --package distlock-runtime --all-features --baseline-rev a0b90d8 --release-type minor",
+        env: &[],
+    },
+    Step {
         name: "tests of the comparison",
         command: "cargo test --manifest-path tests/compare/Cargo.toml",
         env: &[("CARGO_TARGET_DIR", TARGET)],
-    }],
+    },
+    Step {
+        name: "new seeds: simulation",
+        command: "cargo test --workspace --all-features --lib -- sim::schedules::no_promise --nocapture",
+        env: &[("SIM_SECONDS", "60")],
+    },
+    Step { name: "new seeds: drill", command: "examples/drill --quick", env: &[] },
+    Step { name: "soak", command: "distlock-robustness --minutes 10", env: &[] },
+    Step {
+        name: "planted: release",
+        command: "distlock-robustness --topology single --plant release-without-check",
+        env: &[],
+    },
+    Step { name: "planted: lease", command: "distlock-robustness --topology single --plant short-lease", env: &[] },
+    Step {
+        name: "planted: renewal",
+        command: "distlock-robustness --topology single --plant renewal-error-ignored",
+        env: &[],
+    },
+    Step {
+        name: "planted: result",
+        command: "distlock-robustness --topology single --minutes 2 --plant save-without-check",
+        env: &[],
+    },
 ];
 
-/// Runs every step and stops at the first that fails, naming it. Prints at the end how long each one took.
-pub(crate) fn run_all() -> Result<(), String> {
+type Times = Vec<(&'static str, Duration)>;
+
+pub(crate) fn test() -> Result<(), String> {
+    with_times(run_steps)
+}
+
+pub(crate) fn full() -> Result<(), String> {
+    if !needs::runs("cargo-semver-checks", "--version") {
+        return Err("`full` needs `cargo install cargo-semver-checks --locked`".to_owned());
+    }
+    with_times(|times| {
+        run_steps(times)?;
+        timed(times, "the oldest Rust", run_on_oldest_rust)?;
+        timed(times, "an application with its own redis", run_application)?;
+        FULL.iter().try_for_each(|step| timed(times, step.name, || step.run()))
+    })
+}
+
+/// Runs steps until one fails. Prints at the end how long each one took.
+fn with_times(run: fn(&mut Times) -> Result<(), String>) -> Result<(), String> {
     let mut times = Vec::new();
-    let outcome = run_steps(&mut times);
+    let outcome = run(&mut times);
     println!("\ntime per step:");
     for (name, time) in &times {
         println!("  {:>7.1}s  {name}", time.as_secs_f64());
@@ -157,7 +212,7 @@ fn built() -> PathBuf {
     std::env::current_exe().ok().and_then(|this| this.parent().map(Path::to_owned)).unwrap_or_default()
 }
 
-fn run_steps(times: &mut Vec<(&'static str, Duration)>) -> Result<(), String> {
+fn run_steps(times: &mut Times) -> Result<(), String> {
     timed(times, "what the tests need", needs::install_missing)?;
     for group in GROUPS {
         match group {
@@ -165,8 +220,7 @@ fn run_steps(times: &mut Vec<(&'static str, Duration)>) -> Result<(), String> {
             steps => run_side_by_side(steps, times)?,
         }
     }
-    timed(times, "tests of Valkey 9 and Redis 8", test_new_servers)?;
-    timed(times, "an application with its own redis", run_application)
+    timed(times, "tests of Valkey 9 and Redis 8", test_new_servers)
 }
 
 fn test_new_servers() -> Result<(), String> {
@@ -179,6 +233,18 @@ fn test_new_servers() -> Result<(), String> {
     needs::succeed(tests.arg("--list"))?;
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     if is_ci { Err("CI must run all tests; install micromamba".to_owned()) } else { Ok(()) }
+}
+
+fn run_on_oldest_rust() -> Result<(), String> {
+    let cargo = conda::install("rust", env!("CARGO_PKG_RUST_VERSION"), "cargo")?.ok_or("it needs micromamba")?;
+    for command in ["run --example quickstart", "check --package distlock --all-features"] {
+        let mut old = Command::new(&cargo);
+        // This build of Rust would otherwise look for conda's own linker.
+        old.env("RUSTC", cargo.with_file_name("rustc")).env("RUSTFLAGS", "-C linker=cc");
+        old.env("CARGO_TARGET_DIR", format!("{TARGET}/oldest-rust"));
+        needs::succeed(old.current_dir(ROOT).args(command.split(' ')).arg("--locked"))?;
+    }
+    Ok(())
 }
 
 /// Runs an application that depends on `redis` itself: on the version in our lock file, and on the oldest one that we allow.
@@ -201,7 +267,7 @@ fn version_after<'a>(text: &str, file: &'a str) -> Result<&'a str, String> {
 }
 
 /// Runs steps at the same time. Each prints all that it has to say when it ends.
-fn run_side_by_side(steps: Group, times: &mut Vec<(&'static str, Duration)>) -> Result<(), String> {
+fn run_side_by_side(steps: Group, times: &mut Times) -> Result<(), String> {
     let run = |step: &'static Step| {
         let mut times = Vec::new();
         let outcome = timed(&mut times, step.name, || step.run_quietly());
@@ -218,11 +284,7 @@ fn run_side_by_side(steps: Group, times: &mut Vec<(&'static str, Duration)>) -> 
     })
 }
 
-fn timed(
-    times: &mut Vec<(&'static str, Duration)>,
-    name: &'static str,
-    work: impl FnOnce() -> Result<(), String>,
-) -> Result<(), String> {
+fn timed(times: &mut Times, name: &'static str, work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     let begin = Instant::now();
     let outcome = work();
     times.push((name, begin.elapsed()));
