@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use distlock::{LockManager, LockManagerBuilder, ServerCheck};
-use redis::cmd;
 use tracing::Level;
 
 use crate::calls::connect;

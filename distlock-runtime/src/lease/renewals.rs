@@ -73,7 +73,7 @@ impl Renewals {
         match answer {
             // The call may have handed the lock over while this renewal was in flight.
             Ok(Renewed::Lost) if lease.has_ended() && lease.request().terms.wait.is_some() => {
-                self.shared.lose(lease.token())
+                self.shared.lose(lease.token());
             }
             // Another lock of the lease may have had its answer before.
             Ok(Renewed::Lost) => lease.lose(LostReason::Gone, key),
