@@ -77,7 +77,7 @@ impl Setting {
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
             Setting::ConnectTimeout => "it is for stores that distlock connects to",
             Setting::Tls => {
-                "certificates are for a URL that begins with `rediss://`, `rediss-sentinel://` or `postgres://`"
+                "it uses no TLS, and certificates are for a URL that begins with `rediss://`, `rediss-sentinel://` or `postgres://`"
             }
             Setting::ReplicaAcks => "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`",
             Setting::SkipCheck => "these checks are for Redis",
