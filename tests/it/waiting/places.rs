@@ -20,13 +20,15 @@ async fn longest(server: &Server) -> i64 {
 
 #[tokio::test]
 async fn a_hundred_thousand_dead_places_stop_neither_the_server_nor_who_waits() {
-    let fill = "for i = 1, 100000 do redis.call('ZADD', KEYS[1], ARGV[1] == '1' and i or 7, 'q' .. \
+    let fill = "for i = ARGV[2] + 1, ARGV[2] + 1000 do redis.call('ZADD', KEYS[1], ARGV[1] == '1' and i or 7, 'q' .. \
                 string.format('%032d', i) .. ':dead') end redis.call('PEXPIRE', KEYS[1], 600000)";
     for own_scores in [1, 0] {
         let server = Server::start().await;
         let (holder, waiter) = (connect(&server.url()).await, connect(&server.url()).await);
         let line = format!("{}:line", redis_key("k"));
-        server.query::<()>(cmd("EVAL").arg(fill).arg(1).arg(&line).arg(own_scores)).await.unwrap();
+        for done in (0..100_000).step_by(1_000) {
+            server.query::<()>(cmd("EVAL").arg(fill).arg(1).arg(&line).arg(own_scores).arg(done)).await.unwrap();
+        }
         server.query::<()>(cmd("SLOWLOG").arg("RESET")).await.unwrap();
         let guard = holder.lock("k").acquire().await.unwrap();
         let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());

@@ -27,6 +27,8 @@ pub(super) struct Redirects<'a> {
     followed: u32,
     /// Whether an earlier node may have carried out the command, though its answer doesn't say so.
     may_be_done: bool,
+    /// Whether the last redirect said that the slot is migrating.
+    is_migrating: bool,
     /// When the time for an answer is over.
     until: Time,
 }
@@ -68,7 +70,7 @@ impl<'a> Redirects<'a> {
     ) -> Result<Redirects<'a>, StoreError> {
         let node = topology.owner(slot, search).await?;
         let until = Time::now().saturating_add(timeout);
-        Ok(Redirects { topology, slot, node, followed: 0, may_be_done: false, until })
+        Ok(Redirects { topology, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
     }
 
     /// The same for a command whose timeout includes the search.
@@ -101,6 +103,7 @@ impl<'a> Redirects<'a> {
             return false;
         };
         self.followed += 1;
+        self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
             Redirect::Moved(address) => self.moved(address).await,
             Redirect::Ask(address) => match self.known(address).await {
@@ -140,11 +143,22 @@ impl<'a> Redirects<'a> {
     pub(super) fn end<T>(&self, answer: Result<T, StoreError>) -> Result<T, StoreError> {
         answer.map_err(|error| {
             let index = error.index();
+            let slot = self.slot;
+            let migrating = || {
+                let state =
+                    "is on its way from one node of the cluster to another, and what is asked for may be on both";
+                format!("slot {slot} {state}: {error}")
+            };
             let error = match Redirect::of(&error) {
-                Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(format!(
-                    "slot {} is on its way from one node of the cluster to another, and what is asked for may be on both: {error}",
-                    self.slot
-                )),
+                Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
+                // The retries have used up the time, and left too little for the last answer.
+                None if self.is_migrating
+                    && error.is_unanswered()
+                    && !error.is_interrupted()
+                    && !error.is_unsettled() =>
+                {
+                    StoreError::unanswered(migrating())
+                }
                 Some(Redirect::Moved(address)) => StoreError::transient(format!(
                     "{} says that slot {} of the cluster is at {address}, which says otherwise",
                     self.node.address(),
