@@ -204,7 +204,14 @@ pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
 
 /// Cargo sets CARGO for what it runs, so that the same toolchain is used again.
 fn cargo() -> Command {
-    Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // These describe xtask itself. Build scripts watch them, so they would rebuild what a plain `cargo test` has built.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
 }
 
 /// The folder of the programs that cargo builds, this one among them.
