@@ -1,9 +1,9 @@
 //! What the log gets to know: each event with its level, its fields, and the span of its call.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::sync::{LazyLock, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use distlock::{LockManager, LostReason, distributed_lock};
 use tracing::field::{Field, Visit};
@@ -26,6 +26,7 @@ pub(crate) struct Seen {
     pub(crate) level: Level,
     pub(crate) fields: Fields,
     span: Fields,
+    at: Instant,
 }
 
 /// What every password in `secrets` has in it, percent-encoded or not.
@@ -34,7 +35,8 @@ pub(crate) const SECRET: &str = "s3cr3t";
 /// Fields with a secret in them, of whatever target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-static SEEN: Mutex<Vec<Seen>> = Mutex::new(Vec::new());
+/// By level and key. All threads of all tests log through this mutex, so a search must not scan their debug events.
+static SEEN: Mutex<BTreeMap<Level, HashMap<String, Vec<Seen>>>> = Mutex::new(BTreeMap::new());
 
 /// The watchdog has a thread of its own, so what it says can only be heard by the whole process.
 static LISTENING: LazyLock<()> = LazyLock::new(|| {
@@ -57,8 +59,15 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Ear {
             return;
         }
         let span = context.event_span(event).and_then(|span| Some(span.extensions().get::<Reader>()?.0.clone()));
-        let seen = Seen { level: *event.metadata().level(), fields: fields.0, span: span.unwrap_or_default() };
-        SEEN.lock().unwrap().push(seen);
+        let seen = Seen {
+            level: *event.metadata().level(),
+            fields: fields.0,
+            span: span.unwrap_or_default(),
+            at: Instant::now(),
+        };
+        // What is said about a server has no key.
+        let key = seen.fields.get("key").cloned().unwrap_or_default();
+        SEEN.lock().unwrap().entry(seen.level).or_default().entry(key).or_default().push(seen);
     }
 }
 
@@ -70,8 +79,14 @@ pub(crate) fn listen() {
 /// What was told at this level with this text in one of the fields, each with all its fields.
 pub(crate) fn seen_with(level: Level, text: &str) -> Vec<String> {
     let seen = SEEN.lock().unwrap();
-    let about = |seen: &&Seen| seen.level == level && seen.fields.values().any(|field| field.contains(text));
-    seen.iter().filter(about).map(|seen| format!("{:?}", seen.fields)).collect()
+    let about = |seen: &&Seen| seen.fields.values().any(|field| field.contains(text));
+    seen.get(&level)
+        .into_iter()
+        .flat_map(HashMap::values)
+        .flatten()
+        .filter(about)
+        .map(|seen| format!("{:?}", seen.fields))
+        .collect()
 }
 
 pub(crate) fn leaks() -> Vec<String> {
@@ -94,13 +109,14 @@ impl Visit for Reader {
     }
 }
 
-/// The events about a key with this result, so far.
+/// The events about a key with this result so far, in their order.
 pub(crate) fn told(key: &str, result: &str) -> Vec<Seen> {
     let seen = SEEN.lock().unwrap();
-    // What is said about a server has no key.
-    let is = |seen: &Seen, name: &str, value: &str| seen.fields.get(name).is_some_and(|field| field == value);
-    let about = |seen: &&Seen| is(seen, "key", key) && is(seen, "result", result);
-    seen.iter().filter(about).cloned().collect()
+    let has_result = |seen: &&Seen| seen.fields.get("result").is_some_and(|field| field == result);
+    let mut found: Vec<_> =
+        seen.values().filter_map(|by_key| by_key.get(key)).flatten().filter(has_result).cloned().collect();
+    found.sort_by_key(|seen| seen.at);
+    found
 }
 
 /// Waits for an event, and requires its level and what every event has.
@@ -144,7 +160,12 @@ async fn an_even_number_of_servers_is_one_warning() {
     let urls = (1..=6).map(|port| format!("redis://127.0.0.1:{port}"));
     LockManager::builder().redlock(urls).build().await.unwrap_err();
     let seen = SEEN.lock().unwrap();
-    let told: Vec<_> = seen.iter().filter(|seen| seen.fields.get("servers").is_some_and(|n| n == "6")).collect();
+    let told: Vec<_> = seen
+        .values()
+        .filter_map(|by_key| by_key.get(""))
+        .flatten()
+        .filter(|seen| seen.fields.get("servers").is_some_and(|n| n == "6"))
+        .collect();
     assert!(told.len() == 1 && told[0].level == Level::WARN, "{told:?}");
 }
 
