@@ -1,54 +1,18 @@
 //! `Lease::spawn_blocking` keeps the lock until its closure ends.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use distlock::test_util::TestStore;
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use futures_util::FutureExt;
-use harness::eventually::soon;
 use harness::server::Server;
 
 use crate::calls::{Body, sees_renewals};
-use crate::fixture::{Fixture, LONG, connect, on_stores};
-
-on_stores!([memory, redis, postgres], [a_dropped_call_keeps_its_locks, a_result_is_saved_while_the_closure_runs]);
+use crate::fixture::{Fixture, LONG, connect};
 
 fn block(lease: &Lease, body: Body) -> impl Future<Output = Result<(), LockError>> + use<> {
     let runtime = tokio::runtime::Handle::current();
     lease.spawn_blocking(move || runtime.block_on(body.future(Ok::<_, ()>(()))).unwrap())
-}
-
-#[distributed_lock(key = "outer", global)]
-#[distributed_lock(key = "k", global, lease = lease)]
-async fn render(body: Body) -> Result<(), LockError> {
-    block(&lease, body).await
-}
-
-async fn a_dropped_call_keeps_its_locks(store: &Fixture) {
-    let body = Body::default();
-    body.drop_midway(render(body.clone())).await;
-    let mut shutdown = pin!(store.locks.shutdown(LONG));
-    // Without the closure, the shutdown would return as soon as both locks are free.
-    assert!(tokio::time::timeout(Duration::from_millis(200), &mut shutdown).await.is_err());
-    assert!(store.is_locked("k").await && store.is_locked("outer").await);
-    body.finish();
-    shutdown.await;
-    assert!(!store.is_locked("k").await && !store.is_locked("outer").await);
-}
-
-async fn a_result_is_saved_while_the_closure_runs(store: &Fixture) {
-    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease)]
-    async fn start(body: Body, receipt: u32) -> Result<u32, LockError> {
-        drop(block(&lease, body));
-        Ok(receipt)
-    }
-    let body = Body::default();
-    assert_eq!(soon("the call", start(body.clone(), 1)).await.unwrap(), 1);
-    assert_eq!(store.other.scope(start(body.clone(), 2)).await.unwrap(), 1);
-    assert!(store.is_locked("k").await);
-    body.finish();
-    store.is_freed("k").await;
 }
 
 #[tokio::test]

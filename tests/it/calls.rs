@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use distlock::{Backoff, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason};
+use distlock::{Backoff, LockError, LockManager, LockRequest, LostReason};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tracing::Dispatch;
@@ -12,7 +12,6 @@ use tracing::Dispatch;
 use harness::eventually::{eventually, soon};
 use harness::monitor::Monitor;
 use harness::server::Server;
-use harness::topology::{self, Topology};
 
 /// For how long Redis keeps the place of a waiting caller that is silent.
 pub(crate) const FORGET: Duration = Duration::from_secs(10);
@@ -59,21 +58,8 @@ pub(crate) fn brisk() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
 
-/// Connects to a server, over the topology of this run of the tests.
 pub(crate) async fn connect(url: &str) -> LockManager {
-    builder(url).build().await.unwrap_or_else(|why| panic!("can't connect to {url}: {why}"))
-}
-
-/// The same, for more settings.
-pub(crate) fn builder(url: &str) -> LockManagerBuilder {
-    let builder = LockManager::builder().url(topology::url(url));
-    match topology::topology() {
-        Topology::Single | Topology::Cluster | Topology::Sentinel => builder,
-        // It takes more of the machine than Redis, and all tests share one server.
-        Topology::Postgres | Topology::Pgbouncer => {
-            builder.connect_timeout(Duration::from_secs(10)).command_timeout(Duration::from_secs(10))
-        }
-    }
+    LockManager::connect(url).await.unwrap_or_else(|why| panic!("can't connect to {url}: {why}"))
 }
 
 /// A body that runs until it is let go, and that says whether it was dropped instead.

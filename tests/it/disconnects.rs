@@ -14,12 +14,23 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use crate::fixture::{Fixture, LONG, connect, on_stores};
+use crate::fixture::{Fixture, LONG, connect};
 
 const ORDERS: u64 = 1_000;
 const PROVIDER_MILLIS: u64 = 100;
 
-on_stores!([redis, postgres], [each_order_is_charged_once]);
+#[tokio::test]
+async fn on_redis() {
+    each_order_is_charged_once(&Fixture::redis().await).await;
+}
+
+#[cfg(feature = "postgres")]
+mod postgres {
+    #[tokio::test]
+    async fn each_order_is_charged_once() {
+        super::each_order_is_charged_once(&super::Fixture::postgres().await).await;
+    }
+}
 
 async fn each_order_is_charged_once(store: &Fixture) {
     let start = async || Child::spawn("disconnects: serve", &[&store.url]).await;

@@ -1,8 +1,6 @@
-//! Fencing tokens: they rise over every way in which a lock can change hands.
+//! Fencing tokens on a Redis that loses or spoils its counters, and across processes.
 
-use std::collections::BTreeSet;
 use std::io::Write;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distlock::{FencingToken, LockManager, LockRequest, distributed_lock};
@@ -36,11 +34,6 @@ async fn a_token_rises_with_every_acquisition_whatever_became_of_the_last_one() 
         last = token;
     };
     rises(next(&another).await, "after a release");
-    let dead = manager.lock("k").ttl(Duration::from_millis(150)).watchdog(false).fencing_token(true);
-    let dead = dead.acquire().await.unwrap();
-    rises(dead.lease().fencing_token().unwrap(), "of one that will expire");
-    eventually("it to expire", || async { !server.exists(&redis_key("k")).await }).await;
-    rises(next(&another).await, "after an expiry");
     server.query::<()>(&cmd("FLUSHALL")).await.unwrap();
     rises(next(&another).await, "after FLUSHALL");
     assert!(server.del(&fence).await);
@@ -60,49 +53,6 @@ async fn retried(manager: &LockManager) -> FencingToken {
     let token = guard.lease().fencing_token().unwrap();
     guard.release().await.unwrap();
     token
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_rise_in_the_order_of_the_holders() {
-    let server = Server::start().await;
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let mut tasks = Vec::new();
-    for _ in 0..4 {
-        let manager = connect(&server.url()).await;
-        for waits in [true, true, false] {
-            let (manager, seen) = (manager.clone(), seen.clone());
-            tasks.push(tokio::spawn(async move {
-                for _ in 0..50 {
-                    let request = manager.lock("k").fencing_token(true);
-                    let request = if waits { request.wait(LONG) } else { request.retry(u32::MAX).backoff(brisk()) };
-                    let guard = request.acquire().await.unwrap();
-                    seen.lock().unwrap().push(guard.lease().fencing_token().unwrap());
-                    guard.release().await.unwrap();
-                }
-            }));
-        }
-    }
-    for task in tasks {
-        soon("all turns", task).await.unwrap();
-    }
-    let seen = seen.lock().unwrap();
-    assert_eq!(seen.len(), 600);
-    assert!(seen.is_sorted(), "tokens fell");
-    assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 600, "a token was given twice");
-}
-
-#[tokio::test]
-async fn a_nested_call_has_the_fencing_token_of_the_outer_one() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let request = manager.lock("k").fencing_token(true);
-    let guard = request.acquire().await.unwrap();
-    let first = guard.lease().fencing_token().unwrap();
-    guard.release().await.unwrap();
-    let body = async { Ok::<_, Failure>((fenced().await?, fenced().await?)) };
-    let outer = manager.lock("k").fencing_token(true).run(body);
-    let (one, two) = soon("the call", manager.scope(outer)).await.unwrap();
-    assert!(one > first && one == two, "{one} and {two} after {first}");
 }
 
 #[tokio::test]
@@ -252,35 +202,10 @@ async fn tokens_rise_where_a_lock_is_passed_on_within_a_process() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let fence = format!("{}:fence", redis_key("k"));
-    let (first, second) = passed_on(&manager, manager.lock("k").wait(LONG).fencing_token(true)).await;
-    assert!(first < second, "{second} after {first}");
-    let several = manager.lock_all(["k", "l"]).wait(LONG).fencing_token(true);
-    let (first, second) = passed_on(&manager, several).await;
-    assert!(first < second, "{second} after {first}, which was for several keys");
     // Ahead of the clock, so that the server knows no better once it has forgotten.
     server.set_for(&fence, &hours_ahead().to_string(), LONG).await;
     let (first, second) = passed_on(&manager, manager.lock("k").wait(LONG).fencing_token(true)).await;
     server.query::<()>(&cmd("FLUSHALL")).await.unwrap();
     let third = next(&manager).await;
     assert!(first < second && second < third, "{first}, {second}, {third}");
-}
-
-#[tokio::test]
-async fn a_nested_call_under_a_lock_that_was_passed_on_has_its_token() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let guard = manager.lock("k").wait(LONG).fencing_token(true).acquire().await.unwrap();
-    let first = guard.lease().fencing_token().unwrap();
-    let theirs = manager.clone();
-    let without = manager.lock("k").wait(LONG).run(async move { theirs.scope(fenced()).await });
-    let without = tokio::spawn(without);
-    tokio::task::yield_now().await;
-    let last = tokio::spawn(manager.lock("k").wait(LONG).fencing_token(true).acquire());
-    tokio::task::yield_now().await;
-    guard.release().await.unwrap();
-    let nested = soon("the nested call", without).await.unwrap().unwrap();
-    let guard = soon("the last", last).await.unwrap().unwrap();
-    let last = guard.lease().fencing_token().unwrap();
-    assert!(first < nested && nested < last, "{first}, {nested}, {last}");
-    guard.release().await.unwrap();
 }

@@ -30,19 +30,6 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
 }
 
 #[tokio::test]
-async fn a_key_that_is_too_long_is_refused_before_anything_is_sent() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let monitor = server.monitor().await;
-    for key in [String::new(), "k".repeat(1_025)] {
-        let error = manager.lock(key).acquire().await.unwrap_err();
-        assert!(matches!(error, LockError::InvalidKey { .. }), "{error:?}");
-    }
-    assert!(monitor.lines_with(&["lock:"]).await.is_empty(), "something was sent");
-    manager.lock("k".repeat(1_024)).acquire().await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
 async fn a_call_locks_256_keys_at_most() {
     let manager = LockManager::in_memory();
     let keys = |count: usize| (0..count).map(|number| format!("cart:{number}"));

@@ -2,19 +2,14 @@
 //!
 //! Here is how these tests ask for such locks, and what they look for on the server.
 
-mod annotated;
 #[cfg(feature = "thorough")]
 mod crowds;
 mod dead;
-mod dropped;
 mod faults;
 mod foreign;
 mod full_memory;
 mod leases;
-mod line;
 mod logs;
-mod memory;
-mod nesting;
 mod permits;
 mod processes;
 mod readers;
@@ -33,7 +28,7 @@ use distlock::{LockError, LockGuard, LockManager, LockRequest, Mode};
 use redis::cmd;
 
 pub(crate) use self::processes::{hold_and_tell, wait_to_write, work};
-use crate::calls::{builder, redis_key};
+use crate::calls::redis_key;
 use harness::eventually::eventually;
 use harness::holders;
 use harness::server::Server;
@@ -88,7 +83,7 @@ impl Kind {
 
 /// A manager whose label tells it from others of this process.
 async fn owned(server: &Server, owner: &str) -> LockManager {
-    builder(&server.url()).owner(owner).build().await.unwrap()
+    LockManager::builder().url(server.url()).owner(owner).build().await.unwrap()
 }
 
 /// Who holds the lock by a refusal; fails for anything else.
@@ -181,86 +176,5 @@ async fn left_are(server: &Server, expected: &[String]) {
         assert!(begin.elapsed() < crate::calls::FORGET / 2, "left are {left:?}, and not {expected:?}");
         // The pause between two looks.
         tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
-#[tokio::test]
-async fn every_two_kinds_share_or_exclude_each_other() {
-    let server = Server::start().await;
-    let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
-    for first in Kind::ALL {
-        for second in Kind::ALL {
-            let guard = first.lock(&one, "k").acquire().await.unwrap();
-            let outcome = second.lock(&other, "k").acquire().await;
-            if first.goes_with(second) {
-                outcome.unwrap().release().await.unwrap();
-            } else {
-                assert_eq!(holder(outcome), "one", "{second:?} beside {first:?}");
-            }
-            guard.release().await.unwrap();
-            assert_eq!(server.keys().await, [""; 0], "left after {second:?} beside {first:?}");
-        }
-    }
-}
-
-/// The same for those who ask for it at the same time: whoever wins, they are never both in.
-#[tokio::test]
-async fn of_two_kinds_that_exclude_each_other_one_gets_in_at_a_time() {
-    let server = Server::start().await;
-    let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
-    for first in Kind::ALL {
-        for second in Kind::ALL {
-            let (first_outcome, second_outcome) =
-                tokio::join!(first.lock(&one, "k").acquire(), second.lock(&other, "k").acquire());
-            let got = [first_outcome.is_ok(), second_outcome.is_ok()].map(usize::from).iter().sum::<usize>();
-            assert_eq!(got, if first.goes_with(second) { 2 } else { 1 }, "{first:?} and {second:?}");
-            for guard in [first_outcome, second_outcome].into_iter().flatten() {
-                guard.release().await.unwrap();
-            }
-        }
-    }
-    assert_eq!(server.keys().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn options_that_make_no_sense_are_refused_before_anything_is_sent() {
-    let server = Server::start().await;
-    let manager = owned(&server, "one").await;
-    let monitor = server.monitor().await;
-    let lock = || manager.lock("k");
-    let requests = [
-        (lock().permits(0), "permits"),
-        (lock().permits(10_001), "permits"),
-        (lock().permits(u32::MAX), "permits"),
-        (lock().permits(2).mode(Mode::Read), "permits"),
-        (lock().mode(Mode::Exclusive).permits(2), "permits"),
-        (lock().permits(2).fencing_token(true), "fencing_token"),
-        (lock().permits(1).fencing_token(true), "fencing_token"),
-        (lock().mode(Mode::Read).fencing_token(true), "fencing_token"),
-    ];
-    for (request, expected) in requests {
-        let text = format!("{request:?}");
-        let Err(LockError::InvalidOption { option, reason, .. }) = request.acquire().await else { panic!("{text}") };
-        assert_eq!(option, expected, "{text}: {reason}");
-    }
-    assert!(monitor.lines_with(&["lock:"]).await.is_empty(), "something was sent");
-}
-
-#[tokio::test]
-async fn over_several_independent_servers_shared_locks_are_refused() {
-    let servers = [Server::start().await, Server::start().await, Server::start().await];
-    let manager = LockManager::builder().redlock(servers.iter().map(Server::url)).build().await.unwrap();
-    for (kind, expected) in [(Kind::Read, "mode"), (Kind::Permits(2), "permits")] {
-        for request in [kind.lock(&manager, "k"), kind.of(manager.lock_all(["k", "j"])).wait(LONG)] {
-            let outcome = request.acquire().await;
-            let Err(LockError::InvalidOption { option, .. }) = outcome else { panic!("{kind:?}: {outcome:?}") };
-            assert_eq!(option, expected);
-        }
-    }
-    for mode in [Mode::Exclusive, Mode::Write] {
-        manager.lock("k").mode(mode).acquire().await.unwrap().release().await.unwrap();
-    }
-    for server in &servers {
-        assert_eq!(server.keys().await, [""; 0]);
     }
 }

@@ -1,103 +1,15 @@
-//! The lease and the token that the attribute binds are those of the lock, whichever attempt has brought it.
+//! Renewals on Redis: after several attempts of Redlock, in batches, and without a right.
 
 use std::time::{Duration, Instant};
 
-use distlock::{FencingToken, Lease, LockError, LockManager, LostReason, Mode, distributed_lock};
+use distlock::{LockError, LockManager, LostReason, Mode, distributed_lock};
 use redis::cmd;
 
 use crate::calls::{FOR_EVER, connect, redis_key};
-use harness::cluster::Cluster;
 use harness::eventually::{eventually, soon};
 use harness::server::Server;
 
 const ANOTHER: &str = "00000000-0000-4000-8000-000000000000/another-host/1";
-
-/// What a body has seen: whether its lease is held, how much is left of it, its token and its fencing token.
-type Seen = (bool, Duration, String, FencingToken);
-
-fn seen(lease: &Lease, token: FencingToken) -> Result<Seen, LockError> {
-    lease.ensure_held()?;
-    assert_eq!(lease.fencing_token(), Some(token));
-    Ok((lease.is_held(), lease.remaining(), lease.token().to_string(), token))
-}
-
-#[distributed_lock(key = "<key>", retry = 100, lease = lease, fencing_token = token, manager = manager)]
-async fn by_tries(manager: &LockManager, key: &str) -> Result<Seen, LockError> {
-    seen(&lease, token)
-}
-
-#[distributed_lock(key = "<key>", wait = FOR_EVER, lease = lease, fencing_token = token, manager = manager)]
-async fn by_waiting(manager: &LockManager, key: &str) -> Result<Seen, LockError> {
-    seen(&lease, token)
-}
-
-#[distributed_lock(keys = ["<one>", "<two>"], retry = 100, lease = lease, fencing_token = token, manager = manager)]
-async fn several(manager: &LockManager, one: &str, two: &str) -> Result<Seen, LockError> {
-    seen(&lease, token)
-}
-
-#[distributed_lock(keys = ["<one>", "<two>"], wait = FOR_EVER, lease = lease, fencing_token = token, manager = manager)]
-async fn several_by_waiting(manager: &LockManager, one: &str, two: &str) -> Result<Seen, LockError> {
-    seen(&lease, token)
-}
-
-/// Locks `a`, or `a` and `b`, in all ways. With `busy`, `a` is held by somebody else when a call begins, until it was refused.
-async fn all_ways(manager: &LockManager, (a, b): (&str, &str), busy: Option<&[&Server]>) -> Vec<Seen> {
-    let mut all = Vec::new();
-    for way in 0..4 {
-        for server in busy.into_iter().flatten() {
-            server.set_for(&redis_key(a), ANOTHER, FOR_EVER).await;
-        }
-        let (manager, a, b) = (manager.clone(), a.to_owned(), b.to_owned());
-        let key = redis_key(&a);
-        let call = tokio::spawn(async move {
-            match way {
-                0 => by_tries(&manager, &a).await,
-                1 => by_waiting(&manager, &a).await,
-                2 => several(&manager, &a, &b).await,
-                _ => several_by_waiting(&manager, &a, &b).await,
-            }
-        });
-        if busy.is_some() {
-            // Longer than several attempts take.
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        for server in busy.into_iter().flatten() {
-            server.del(&key).await;
-        }
-        all.push(call.await.unwrap().unwrap());
-    }
-    all
-}
-
-fn are_good(all: &[Seen]) {
-    for (way, (is_held, remaining, token, fence)) in all.iter().enumerate() {
-        assert!(*is_held && *remaining > Duration::from_secs(20), "way {way}: {remaining:?} are left");
-        assert!(fence.get() > 1_000_000, "way {way}: the token is {fence}");
-        assert_eq!(token.len(), 36);
-    }
-}
-
-#[tokio::test]
-async fn over_several_servers() {
-    let mut servers = Vec::new();
-    for _ in 0..3 {
-        servers.push(Server::start().await);
-    }
-    let manager = LockManager::builder().redlock(servers.iter().map(Server::url)).build().await.unwrap();
-    are_good(&all_ways(&manager, ("a", "b"), None).await);
-    let servers: Vec<&Server> = servers.iter().collect();
-    are_good(&all_ways(&manager, ("a", "b"), Some(&servers)).await);
-}
-
-#[tokio::test]
-async fn on_a_cluster() {
-    let cluster = Cluster::start(3, 0).await;
-    let manager = connect(&cluster.url()).await;
-    let (a, b) = (cluster.key_at(0).await, cluster.key_at(1).await);
-    are_good(&all_ways(&manager, (&a, &b), None).await);
-    are_good(&all_ways(&manager, (&a, &b), Some(&[&cluster.nodes[0]])).await);
-}
 
 #[distributed_lock(key = "k", global, ttl = "900ms", retry = 100, on_lost = finish, lease = lease, manager = manager)]
 async fn until_it_is_lost(manager: &LockManager, servers: &[Server]) -> Result<LostReason, LockError> {

@@ -2,7 +2,7 @@
 //!
 //! `calls` is how tests call the library, `contenders` are many who do; the crate `harness` starts and breaks things; `selftest` shows that each fault it makes
 //! is really there, since a fault that isn't makes a test that can't fail; `tidy` guards what a reviewer would have to
-//! remember; the other modules hold the tests, by behaviour.
+//! remember; the other modules hold the tests. What holds on every store is tested in `tests/behavior`.
 
 #![allow(
     clippy::unwrap_used,
@@ -25,7 +25,6 @@ mod rooms;
 mod tidy;
 
 mod compat;
-mod conformance;
 
 mod acks;
 mod acquire;
@@ -41,7 +40,6 @@ mod cluster_links;
 mod cluster_slots;
 mod connecting;
 mod disconnects;
-mod ending;
 mod events;
 mod exclusion;
 mod fencing;
@@ -80,7 +78,6 @@ mod reentrancy;
 mod releasing;
 mod renewing;
 mod rights;
-mod runtimes;
 mod secrets;
 mod sentinel;
 #[cfg(feature = "thorough")]

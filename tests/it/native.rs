@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, Mode, ServerCheck, conformance};
+use distlock::{LockError, LockManager, Mode, ServerCheck};
 use redis::cmd;
 use rstest::rstest;
 
@@ -31,15 +31,6 @@ async fn take_and_free(server: &Server, url: &str) {
         locks.lock("k").wait(LONG).acquire().await.unwrap().release().await.unwrap();
     }
     assert_eq!(server.get(&redis_key("k")).await, None);
-}
-
-#[rstest]
-#[case::valkey(Options::default().valkey())]
-#[case::redis_8(Options::default().redis_8())]
-#[tokio::test]
-async fn conforms(#[case] options: Options) {
-    let server = options.start().await;
-    conformance::check(connect(&server.url()).await.store()).await;
 }
 
 #[rstest]

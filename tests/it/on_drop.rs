@@ -1,6 +1,6 @@
 //! What happens to a function whose call is dropped.
 
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -13,86 +13,11 @@ use tracing::{Instrument, Level, Span, error_span};
 
 use crate::calls::Body;
 use crate::events::{listen, tells, told};
-use crate::fixture::{Fixture, LONG, on_stores};
-
-on_stores!(
-    [memory, redis, postgres],
-    [
-        finish_keeps_the_lock_and_saves_the_result,
-        a_waiting_call_is_cancelled,
-        a_nested_call_keeps_the_outer_locks,
-        an_outer_call_returns_without_waiting,
-        shutdown_waits_for_a_dropped_call,
-        a_dropped_call_takes_further_locks_during_shutdown,
-    ]
-);
-
-#[distributed_lock(key = key, wait = LONG, idempotent = "1h", on_drop = finish)]
-async fn pay(key: &'static str, body: Body, receipt: u32) -> Result<u32, LockError> {
-    body.future(Ok(receipt)).await
-}
+use crate::fixture::{Fixture, LONG};
 
 #[distributed_lock(key = key)]
 async fn under<T>(key: &str, work: impl Future<Output = T>) -> Result<T, LockError> {
     Ok(work.await)
-}
-
-async fn finish_keeps_the_lock_and_saves_the_result(store: &Fixture) {
-    let body = Body::default();
-    body.drop_midway(pay("k", body.clone(), 1)).await;
-    assert!(store.is_locked("k").await && body.is_running());
-    body.finish();
-    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
-    store.is_freed("k").await;
-}
-
-async fn a_waiting_call_is_cancelled(store: &Fixture) {
-    let (holder, (sender, mut receiver)) = (store.other.lock("k").acquire().await.unwrap(), oneshot::channel());
-    let work = async move { Ok::<_, LockError>(sender.send(())) };
-    assert!(store.locks.lock("k").wait(LONG).on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
-    assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed), "the work is dropped with its call");
-    holder.release().await.unwrap();
-}
-
-async fn a_nested_call_keeps_the_outer_locks(store: &Fixture) {
-    let body = Body::default();
-    body.drop_midway(under("account", under("k", pay("k", body.clone(), 1)))).await;
-    assert!(store.is_locked("account").await && store.is_locked("k").await);
-    body.finish();
-    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
-    store.is_freed("k").await;
-    store.is_freed("account").await;
-}
-
-async fn an_outer_call_returns_without_waiting(store: &Fixture) {
-    let body = Body::default();
-    soon("the outer call", under("k", body.drop_midway(pay("k", body.clone(), 1)))).await.unwrap();
-    assert!(store.is_locked("k").await);
-    body.finish();
-    assert_eq!(pay("k", body.clone(), 2).await.unwrap(), 1);
-    store.is_freed("k").await;
-}
-
-async fn shutdown_waits_for_a_dropped_call(store: &Fixture) {
-    let body = Body::default();
-    body.drop_midway(pay("k", body.clone(), 1)).await;
-    let mut shutdown = pin!(store.locks.shutdown(LONG));
-    assert!(shutdown.as_mut().now_or_never().is_none());
-    body.finish();
-    shutdown.await;
-    assert!(!store.is_locked("k").await);
-    assert_eq!(store.other.scope(pay("k", body.clone(), 2)).await.unwrap(), 1);
-}
-
-async fn a_dropped_call_takes_further_locks_during_shutdown(store: &Fixture) {
-    let (body, (sender, receiver)) = (Body::default(), oneshot::channel());
-    let book = pay("ledger", body.clone(), 7);
-    let work = body.clone().future(Ok::<_, ()>(())).then(async |_| Ok::<_, LockError>(sender.send(book.await)));
-    body.drop_midway(store.locks.lock("k").on_drop(OnDrop::Finish).run(work)).await;
-    assert!(store.locks.shutdown(LONG).now_or_never().is_none());
-    body.finish();
-    assert!(matches!(pay("new", body.clone(), 1).await, Err(LockError::ShuttingDown)));
-    assert_eq!(receiver.await.unwrap().unwrap(), 7);
 }
 
 #[tokio::test]

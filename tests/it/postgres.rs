@@ -1,4 +1,4 @@
-//! Locks in PostgreSQL: what only this store has. The tests of single servers run over it, too: see `harness::topology`.
+//! Locks in PostgreSQL: what only this store has.
 
 mod connecting;
 mod faults;
@@ -7,7 +7,7 @@ pub(crate) mod payments;
 mod results;
 pub(crate) mod transactions;
 
-use distlock::{FencingToken, LockManager, conformance};
+use distlock::{FencingToken, LockManager};
 use harness::postgres::Database;
 use tokio_postgres::{Client, NoTls};
 
@@ -34,16 +34,12 @@ async fn fencing_token(locks: &LockManager) -> FencingToken {
 }
 
 #[tokio::test]
-async fn postgres_keeps_the_rules() {
+async fn nobody_listens_behind_a_pooler() {
     let database = Database::create().await;
-    conformance::check(locks(&database.url()).await.store()).await;
-}
-
-#[tokio::test]
-async fn postgres_behind_a_pooler_keeps_the_rules() {
-    let database = Database::create().await;
-    conformance::check(locks(&database.pooled_url()).await.store()).await;
-    // Callers have waited meanwhile. Other clients of the pooler must not get notifications, which they don't expect.
+    let locks = locks(&database.pooled_url()).await;
+    let _holder = locks.lock("k").acquire().await.unwrap();
+    locks.lock("k").wait(std::time::Duration::from_secs(2)).acquire().await.unwrap_err();
+    // Other clients of the pooler must not get notifications, which they don't expect.
     for _ in 0..20 {
         let listening = client(&database.pooled_url()).await.simple_query("SELECT pg_listening_channels()").await;
         assert!(!format!("{listening:?}").contains("distlock"), "{listening:?}");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use distlock::{Backoff, FencingToken, LockError, LockManager, conformance};
+use distlock::{Backoff, FencingToken, LockError, LockManager};
 
 use crate::calls::{Failure, brisk, hours_ahead, redis_key};
 use harness::eventually::{eventually, soon};
@@ -261,12 +261,6 @@ async fn nested_calls_use_the_lock_of_the_outer_one() {
     for key in ["a", "b"] {
         eventually("nothing to be left", || async { standing(&servers, key).await == 0 }).await;
     }
-}
-
-#[tokio::test]
-async fn the_rules_of_stores_are_kept() {
-    let servers = five().await;
-    conformance::check(over(&servers).await.store()).await;
 }
 
 #[tokio::test]

@@ -4,9 +4,20 @@ use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager, LostReason};
 
-use crate::calls::{Call, FOR_EVER, connect, redis_key, warm_up};
+use crate::calls::{Call, FOR_EVER, asked, connect, redis_key, warm_up};
 use harness::proxy::{Proxy, Way};
 use harness::server::Server;
+
+#[tokio::test]
+async fn a_call_costs_two_commands() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    warm_up(&manager).await;
+    let monitor = server.monitor().await;
+    Call::holding(&manager, "k", FOR_EVER).await.finished().await.unwrap();
+    let commands = asked(&monitor, "k").await;
+    assert_eq!(commands.len(), 2, "{commands:?}");
+}
 
 /// Cuts the link of a manager that holds a lock, so that its release has to connect and can't, and returns how long the
 /// body's result took to come.

@@ -14,6 +14,7 @@ const CODE: &[&str] = &[
     "distlock-macros/src",
     "distlock-runtime/src",
     "examples",
+    "tests/behavior",
     "tests/compare",
     "tests/harness/src",
     "tests/it",
@@ -77,7 +78,7 @@ fn the_documents_speak_of_this_version() {
 
 #[test]
 fn every_fixed_sleep_of_a_test_has_a_reason() {
-    let files = files(&["tests/harness/src", "tests/it", "examples/order_service/tests"], "rs");
+    let files = files(&["tests/behavior", "tests/harness/src", "tests/it", "examples/order_service/tests"], "rs");
     let sleeps = files.iter().flat_map(|file| {
         let lines: Vec<&str> = file.text.lines().collect();
         let unreasoned = move |at: &usize| is_fixed_pause(lines[*at]) && !has_reason(&lines, *at);

@@ -7,7 +7,6 @@ use redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult, cmd
 
 use crate::backstage::on_backstage;
 use crate::server::Server;
-use crate::topology;
 
 impl Server {
     /// Sends one command over a connection of its own.
@@ -17,10 +16,7 @@ impl Server {
     where
         T: FromRedisValue + Send + 'static,
     {
-        match topology::postgres::answer(self, command).await {
-            Some(value) => Ok(T::from_redis_value(value)?),
-            None => query_at(self.url(), command.clone()).await,
-        }
+        query_at(self.url(), command.clone()).await
     }
 
     /// The value of a string key.

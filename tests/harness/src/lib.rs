@@ -18,4 +18,3 @@ pub mod sentinel;
 pub mod server;
 pub mod storm;
 pub mod tied;
-pub mod topology;

@@ -14,7 +14,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 pub use database::Database;
-pub use sql::{Rows, query_at};
+pub use pooler::Pooler;
+pub use sql::{Rows, Session, query_at};
 
 use crate::eventually::SOON;
 use crate::faketime::FakeClock;

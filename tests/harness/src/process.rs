@@ -13,7 +13,6 @@ use tokio::sync::mpsc;
 
 use crate::eventually::SOON;
 use crate::tied;
-use crate::topology;
 
 /// The test of a test binary that plays the role of a child.
 pub const ENTRY: &str = "roles::child_entry";
@@ -49,7 +48,7 @@ impl Child {
         let mut command = tied::tied(std::env::current_exe().unwrap());
         command.args(["--exact", ENTRY, "--nocapture", "--test-threads=1"]);
         command.env(ROLE, role).env(ARGUMENTS, arguments.join(&SEPARATOR.to_string()));
-        command.envs(environment.iter().copied()).envs(topology::postgres::environment());
+        command.envs(environment.iter().copied());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = tied::spawn(command).await;
         let output = Arc::new(Mutex::new(String::new()));

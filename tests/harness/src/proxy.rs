@@ -21,7 +21,6 @@ use crate::backstage::on_backstage;
 use crate::eventually::soon;
 use crate::postgres::Postgres;
 use crate::server::{Server, free_port};
-use crate::topology;
 
 /// What can be held back or slowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,14 +99,13 @@ impl Proxy {
 
     /// The same on a port that was chosen before.
     pub(crate) async fn start_on(port: u16, server: &Server) -> Self {
-        let mut proxy = Self::start_before(topology::postgres::address(server), port).await;
+        let mut proxy = Self::start_before(server.address(), port).await;
         proxy.url = server.url_at(&proxy.address());
-        topology::postgres::is_behind(server, &proxy.address());
         proxy
     }
 
     /// The same before any other address.
-    pub(crate) async fn start_before(server: String, port: u16) -> Self {
+    pub async fn start_before(server: String, port: u16) -> Self {
         let link = Arc::new(Link::to(server));
         let (address, acceptor) = listen(([127, 0, 0, 1], port).into(), link.clone()).await;
         Self { address, url: format!("redis://{address}"), link, acceptor: Mutex::new(Some(acceptor)) }

@@ -14,7 +14,6 @@ use crate::eventually::{SOON, eventually};
 use crate::faketime::FakeClock;
 use crate::proxy::Proxy;
 use crate::tied;
-use crate::topology::{self, Topology};
 
 const SOCKET: &str = "redis.sock";
 
@@ -126,9 +125,6 @@ impl Options {
                 if let Some(link) = link {
                     server.link = Some(Proxy::start_on(link, &server).await);
                 }
-                if self.is_plain() {
-                    topology::join(&server).await;
-                }
                 return server;
             }
             eprintln!("redis-server ended at once on port {port}: {}", server.log());
@@ -136,10 +132,9 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Whether it may be what the topology of this run of the tests wants.
-    fn is_plain(&self) -> bool {
-        let has_more = self.unix_socket || self.linked || self.has_own_clock || self.program.is_some();
-        self.directives.is_empty() && self.environment.is_empty() && self.password.is_none() && !has_more
+    /// Whether the program of [`Self::valkey`] or [`Self::redis_8`] is missing.
+    pub fn is_missing(&self) -> bool {
+        self.program.is_some_and(|program| !Path::new(program).exists())
     }
 
     async fn launch(&self, folder: &Path, port: u16) -> Child {
@@ -147,9 +142,6 @@ impl Options {
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1"]);
         command.args(["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"]);
         command.arg("--dir").arg(folder).arg("--logfile").arg(folder.join("log"));
-        if self.is_plain() && topology::topology() == Topology::Cluster {
-            command.args(["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]);
-        }
         if self.unix_socket {
             command.arg("--unixsocket").arg(folder.join(SOCKET));
         }
@@ -275,7 +267,6 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        topology::leave(self);
         self.kill();
     }
 }

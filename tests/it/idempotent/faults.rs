@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::*;
 
-pub(super) async fn on(store: &TestStore) -> LockManager {
+async fn on(store: &TestStore) -> LockManager {
     LockManager::builder().store(store.clone()).command_timeout(Duration::from_millis(50)).build().await.unwrap()
 }
 

@@ -181,14 +181,3 @@ async fn a_provided_method_of_a_trait_gets_no_result_of_another_type() {
     let answer = LockManager::in_memory().scope(both).await;
     assert!(answer.is_err() || booked.times() == 1, "it says that the revenue is booked, and it isn't");
 }
-
-/// `Save::result` promises a store about a megabyte at most.
-#[tokio::test]
-async fn a_long_fingerprint_is_not_saved() {
-    let server = Server::start().await;
-    let locks = connect(&server.url()).await;
-    let request = "x".repeat(8 << 20);
-    locks.lock("k").idempotent(DAY).fingerprint(&request).run(async { Ok::<_, LockError>(()) }).await.unwrap();
-    let length: u64 = server.query(cmd("STRLEN").arg(result_of("k"))).await.unwrap();
-    assert!(length < 2 << 20, "the result `()` takes {length} bytes in Redis");
-}

@@ -1,4 +1,4 @@
-//! Idempotent calls over replicas, sentinels, a cluster and several independent servers.
+//! Idempotent calls over replicas, sentinels and a cluster.
 
 use harness::cluster::Cluster;
 use harness::sentinel::{Fall, Guarded, followed};
@@ -74,14 +74,6 @@ async fn several_keys_in_several_slots_have_one_result() {
     let _other = locks.lock(&keys[1]).acquire().await.unwrap();
     assert_eq!(pay(locks.lock_all(&keys), &work).await.unwrap(), 1, "whoever holds another one of the keys");
     assert!(locks.forget(&keys[0]).await.unwrap());
-}
-
-#[tokio::test]
-async fn several_independent_servers_refuse_the_call() {
-    let servers = [Server::start().await, Server::start().await, Server::start().await];
-    let locks = LockManager::builder().redlock(servers.iter().map(Server::url)).build().await.unwrap();
-    let error = pay(locks.lock("k"), &Work::default()).await.unwrap_err();
-    assert!(matches!(&error, LockError::InvalidOption { option: "idempotent", .. }), "{error}");
 }
 
 #[tokio::test]

@@ -15,42 +15,6 @@ use harness::server::Server;
 const A_GHOST: Duration = Duration::from_secs(6);
 
 #[tokio::test]
-async fn the_permit_of_a_dead_holder_is_the_first_waiter_s_though_others_hold_on() {
-    let server = Server::start().await;
-    let managers = [connect(&server.url()).await, connect(&server.url()).await, connect(&server.url()).await];
-    let permit = |at: usize| Kind::Permits(2).lock(&managers[at], "k");
-    let kept = permit(0).ttl(FOR_EVER).acquire().await.unwrap();
-    let dead = permit(0).ttl(Duration::from_secs(3)).watchdog(false).acquire().await.unwrap();
-    let first = tokio::spawn(permit(1).wait(LONG).acquire());
-    stand_in_line(&server, "k", 1).await;
-    let second = tokio::spawn(permit(2).wait(LONG).acquire());
-    stand_in_line(&server, "k", 2).await;
-    let guard = soon("the first", first).await.unwrap().unwrap();
-    assert!(!dead.lease().is_held(), "its lease was not over");
-    assert!(!second.is_finished());
-    kept.lease().ensure_held().unwrap();
-    guard.release().await.unwrap();
-    soon("the second", second).await.unwrap().unwrap().release().await.unwrap();
-    kept.release().await.unwrap();
-    nothing_is_left(&server).await;
-}
-
-#[tokio::test]
-async fn a_writer_in_line_gets_in_when_the_last_of_dead_readers_leases_is_over() {
-    let server = Server::start().await;
-    let (readers, writer) = (connect(&server.url()).await, connect(&server.url()).await);
-    let mut dead = Vec::new();
-    for seconds in [1, 4, 2] {
-        let request = Kind::Read.lock(&readers, "k").ttl(Duration::from_secs(seconds)).watchdog(false);
-        dead.push(request.acquire().await.unwrap());
-    }
-    let guard = soon("the writer", Kind::Write.lock(&writer, "k").wait(LONG).acquire()).await.unwrap();
-    assert!(dead.iter().all(|guard| !guard.lease().is_held()), "a lease was not over");
-    guard.release().await.unwrap();
-    nothing_is_left(&server).await;
-}
-
-#[tokio::test]
 async fn readers_behind_a_writer_that_died_in_line_join_those_who_hold() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
@@ -72,27 +36,6 @@ async fn readers_behind_a_writer_that_died_in_line_join_those_who_hold() {
         late.await.unwrap().unwrap().release().await.unwrap();
     }
     reader.release().await.unwrap();
-}
-
-/// It is handed the lock and does nothing with it.
-#[tokio::test]
-async fn one_that_nobody_polls_keeps_nobody_behind_it_waiting() {
-    let server = Server::start().await;
-    let managers = [connect(&server.url()).await, connect(&server.url()).await, connect(&server.url()).await];
-    for (stuck, behind) in [(Kind::Read, Kind::Write), (Kind::Permits(1), Kind::Permits(1)), (Kind::Write, Kind::Read)]
-    {
-        let held = Kind::Plain.lock(&managers[0], "k").acquire().await.unwrap();
-        let mut first = Box::pin(stuck.lock(&managers[1], "k").wait(LONG).acquire());
-        let stands = stand_in_line(&server, "k", 1);
-        tokio::select! { _ = &mut first => unreachable!(), () = stands => {} }
-        let second = tokio::spawn(behind.lock(&managers[2], "k").wait(LONG).acquire());
-        stand_in_line(&server, "k", 2).await;
-        held.release().await.unwrap();
-        let guard = soon("the second", second).await.unwrap().unwrap();
-        guard.release().await.unwrap();
-        soon("the first, polled again", first).await.unwrap().release().await.unwrap();
-        nothing_is_left(&server).await;
-    }
 }
 
 #[tokio::test]

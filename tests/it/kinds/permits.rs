@@ -5,36 +5,12 @@ use std::time::Duration;
 
 use distlock::LostReason;
 
-use super::{Kind, LONG, has_shares, is_refused, members, nothing_is_left, owned, shares};
+use super::{Kind, has_shares, is_refused, members, owned, shares};
 use crate::calls::{FOR_EVER, brisk, redis_key};
 use harness::eventually::{eventually, within};
 use harness::faketime::FakeClock;
 use harness::process::Child;
 use harness::server::Server;
-
-#[tokio::test]
-async fn so_many_hold_a_lock_at_once_and_no_more() {
-    let server = Server::start().await;
-    let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
-    let permit = |manager| Kind::Permits(3).lock(manager, "k").ttl(LONG).acquire();
-    let mut guards = Vec::new();
-    for manager in [&one, &other, &other] {
-        guards.push(permit(manager).await.unwrap());
-    }
-    for _ in 0..2 {
-        let told = is_refused(Kind::Permits(3).lock(&one, "k")).await;
-        assert!(told.ends_with(" and 2 others"), "{told}");
-        let held = members(&server, "k").await;
-        assert_eq!(held.len(), 3);
-        assert!(held.iter().all(|member| member.starts_with("p3:")), "{held:?}");
-        guards.remove(0).release().await.unwrap();
-        guards.push(permit(&one).await.unwrap());
-    }
-    for guard in guards {
-        guard.release().await.unwrap();
-    }
-    assert_eq!(server.keys().await, [""; 0]);
-}
 
 #[tokio::test]
 async fn one_permit_is_a_lock_of_its_own_kind() {
@@ -47,66 +23,6 @@ async fn one_permit_is_a_lock_of_its_own_kind() {
     }
     guard.release().await.unwrap();
     assert_eq!(server.keys().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn of_those_who_disagree_the_smallest_number_counts() {
-    let server = Server::start().await;
-    let manager = owned(&server, "one").await;
-    // The numbers of those who hold, the one of who asks, and whether it gets a permit.
-    let table: [(&[u32], u32, bool); 10] = [
-        (&[5, 5], 5, true),
-        (&[5, 5], 3, true),
-        (&[5, 5], 2, false),
-        (&[5, 5], 1, false),
-        (&[2], 5, true),
-        (&[2, 5], 5, false),
-        (&[5, 2], 10_000, false),
-        (&[10_000], 1, false),
-        (&[1], 10_000, false),
-        (&[10_000, 3], 9_999, true),
-    ];
-    for (held, asked, expected) in table {
-        let mut guards = Vec::new();
-        for permits in held {
-            guards.push(Kind::Permits(*permits).lock(&manager, "k").acquire().await.unwrap());
-        }
-        let outcome = Kind::Permits(asked).lock(&manager, "k").acquire().await;
-        assert_eq!(outcome.is_ok(), expected, "{asked} beside {held:?}: {outcome:?}");
-        guards.extend(outcome);
-        for guard in guards {
-            guard.release().await.unwrap();
-        }
-        assert_eq!(server.keys().await, [""; 0], "left after {asked} beside {held:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_small_number_counts_for_as_long_as_somebody_holds_it() {
-    let server = Server::start().await;
-    let manager = owned(&server, "one").await;
-    let permit = |permits: u32| Kind::Permits(permits).lock(&manager, "k");
-    let small = permit(2).acquire().await.unwrap();
-    let another_small = permit(2).acquire().await.unwrap();
-    is_refused(permit(3)).await;
-    small.release().await.unwrap();
-    let large = permit(3).acquire().await.unwrap();
-    // There is still one who was promised no more than another one.
-    is_refused(permit(3)).await;
-    another_small.release().await.unwrap();
-    let more = [permit(3).acquire().await.unwrap(), permit(3).acquire().await.unwrap()];
-    is_refused(permit(3)).await;
-    // Nor does a number count whose holder is dead.
-    for guard in more {
-        guard.release().await.unwrap();
-    }
-    let dead = permit(2).ttl(Duration::from_secs(3)).watchdog(false).acquire().await.unwrap();
-    is_refused(permit(3)).await;
-    let late = permit(3).retry(u32::MAX).backoff(brisk()).acquire().await.unwrap();
-    let last = permit(3).acquire().await.unwrap();
-    assert_eq!(shares(&server, "k").await.len(), 3);
-    drop((dead, late, last, large));
-    nothing_is_left(&server).await;
 }
 
 /// A process with two of three permits is killed.

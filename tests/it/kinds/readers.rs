@@ -2,53 +2,10 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, Mode};
-
-use super::{Kind, LONG, has_shares, holder, is_refused, members, nothing_is_left, owned, shares};
-use crate::calls::{connect, redis_key};
-use harness::eventually::eventually;
+use super::{Kind, has_shares, is_refused, owned, shares};
+use crate::calls::redis_key;
 use harness::process::Child;
 use harness::server::Server;
-
-#[tokio::test]
-async fn readers_hold_a_lock_together_and_a_writer_is_told_of_them() {
-    let server = Server::start().await;
-    let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
-    let longest = Kind::Read.lock(&one, "k").ttl(2 * LONG).acquire().await.unwrap();
-    assert_eq!(is_refused(Kind::Write.lock(&other, "k")).await, "one");
-    let mut guards = Vec::new();
-    for _ in 0..4 {
-        guards.push(Kind::Read.lock(&other, "k").ttl(LONG).acquire().await.unwrap());
-    }
-    let error = Kind::Write.lock(&other, "k").acquire().await.unwrap_err();
-    let LockError::Busy { holder, remaining, attempts, .. } = &error else { panic!("{error:?}") };
-    assert_eq!((holder.as_str(), *attempts), ("one and 4 others", 1), "{error}");
-    assert!(*remaining > LONG && *remaining <= 2 * LONG, "what is left of the longest lease, not {remaining:?}");
-    let members = members(&server, "k").await;
-    assert_eq!(members.len(), 5);
-    assert!(members.iter().all(|member| member.starts_with("r:")), "{members:?}");
-    let token = format!("r:{}/one", longest.lease().token());
-    assert!(members.contains(&token), "{token} among {members:?}");
-    for guard in guards {
-        guard.release().await.unwrap();
-    }
-    longest.release().await.unwrap();
-    assert_eq!(server.keys().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn one_reader_s_release_is_no_other_s() {
-    let server = Server::start().await;
-    let manager = owned(&server, "one").await;
-    let first = Kind::Read.lock(&manager, "k").acquire().await.unwrap();
-    let second = Kind::Read.lock(&manager, "k").acquire().await.unwrap();
-    first.release().await.unwrap();
-    second.lease().ensure_held().unwrap();
-    assert_eq!(members(&server, "k").await, [format!("r:{}/one", second.lease().token())]);
-    assert_eq!(is_refused(Kind::Write.lock(&manager, "k")).await, "one");
-    drop(second);
-    nothing_is_left(&server).await;
-}
 
 /// A reader of 30 s, and one of 1 s that dies.
 #[tokio::test]
@@ -111,44 +68,5 @@ async fn a_newcomer_shortens_no_lease_and_the_key_lives_as_long_as_the_longest()
         assert!(pttl > 0 && pttl <= 5_100, "what is left lives for {pttl} ms");
         short.release().await.unwrap();
         assert_eq!(server.keys().await, [""; 0]);
-    }
-}
-
-#[tokio::test]
-async fn a_writer_gets_in_when_the_last_reader_s_lease_ends_though_a_longer_one_was_there() {
-    let server = Server::start().await;
-    let manager = owned(&server, "one").await;
-    let long = Kind::Read.lock(&manager, "k").ttl(10 * LONG).acquire().await.unwrap();
-    let request = Kind::Read.lock(&manager, "k").ttl(Duration::from_secs(1)).watchdog(false);
-    let dead = request.acquire().await.unwrap();
-    long.release().await.unwrap();
-    let writer = async || Kind::Write.lock(&manager, "k").acquire().await;
-    eventually("the writer to get in", || async {
-        match writer().await {
-            Ok(guard) => guard.release().await.is_ok(),
-            Err(_) => false,
-        }
-    })
-    .await;
-    assert!(dead.release().await.unwrap_err().is_lost());
-    assert_eq!(server.keys().await, [""; 0]);
-}
-
-#[tokio::test]
-async fn writers_have_fencing_tokens_that_rise_also_with_readers_in_between() {
-    let server = Server::start().await;
-    let (one, other) = (connect(&server.url()).await, connect(&server.url()).await);
-    let mut last = None;
-    for (manager, mode) in [(&one, Mode::Write), (&other, Mode::Exclusive), (&one, Mode::Write)] {
-        let reader = Kind::Read.lock(&one, "k").acquire().await.unwrap();
-        assert_eq!(reader.lease().fencing_token(), None);
-        let request = || manager.lock("k").mode(mode).fencing_token(true);
-        holder(request().acquire().await);
-        reader.release().await.unwrap();
-        let writer = request().acquire().await.unwrap();
-        let token = writer.lease().fencing_token();
-        assert!(token.is_some() && token > last, "{token:?} after {last:?}");
-        last = token;
-        writer.release().await.unwrap();
     }
 }

@@ -18,28 +18,6 @@ struct Step {
     env: &'static [(&'static str, &'static str)],
 }
 
-const OVER_ANOTHER: &str = "cargo test --workspace --all-features --test it -- ending:: exclusion:: going_down:: idempotent:: keys:: kinds:: \
-     nesting:: releasing:: runtimes:: several:: shutdown:: waiting:: --skip cluster --skip sentinel --skip faults:: \
-     --skip topologies:: --skip outages:: --skip odd_ \
-     --skip hundred_thousand --skip thousand --skip hundreds_that --skip in_memory --skip rights --skip connection \
-     --skip walks:: --skip one_that_is_held --skip clock_was_set_back --skip on_all_its_keys";
-
-/// Left out are tests of what only Redis has: its commands, data of other kinds under the key of a lock, and signs and reservations in
-/// its values.
-const OVER_POSTGRES: &str = "cargo test --workspace --all-features --test it -- ending:: exclusion:: going_down:: idempotent:: keys:: kinds:: \
-     leases:: lost:: nesting:: releasing:: runtimes:: several:: shutdown:: waiting:: --skip cluster --skip sentinel --skip redlock \
-     --skip faults:: --skip topologies:: --skip outages:: --skip odd_ --skip thousand --skip hundreds_that --skip in_memory \
-     --skip rights --skip connection --skip walks:: --skip foreign --skip full_memory --skip signs:: --skip places:: \
-     --skip place_of_one_that --skip word_to_the_server --skip every_exit --skip asks_once \
-     --skip ask_at_the_same_time --skip one_hash_tag --skip one_permit_is --skip a_renewal_ --skip by_source --skip has_to_connect \
-     --skip outlasts_the_lease --skip whichever_ends_first --skip a_hundred_readers --skip replicas";
-
-/// Behind pgbouncer, waiting callers poll. So these are tests without many turns.
-const OVER_PGBOUNCER: &str = "cargo test --workspace --all-features --test it -- exclusion:: going_down:: kinds::leases:: kinds::permits:: \
-     kinds::readers:: nesting:: runtimes:: shutdown:: waiting:: --skip faults:: --skip signs:: --skip places:: --skip place_of_one_that \
-     --skip thousand --skip connection --skip word_to_the_server --skip one_permit_is --skip whichever_ends_first \
-     --skip tasks_of_one_process";
-
 /// Steps that run side by side, because they mostly wait.
 type Group = &'static [Step];
 
@@ -82,15 +60,11 @@ const GROUPS: &[Group] = &[
         command: "cargo test --workspace --all-features --lib -- sim::schedules::no_promise --nocapture",
         env: &[("SIM_COUNT", "3000")],
     }],
-    // What a lock does on one server it does on a cluster and behind sentinels, too. Tests of links and of faults of a server
-    // are not among these: a proxy is no node, and a cluster or a sentinel has tests of its own for faults. Nor are those that look
-    // at one server for all keys, or start it themselves.
-    &[
-        Step { name: "the same over a cluster", command: OVER_ANOTHER, env: &[("DISTLOCK_TOPOLOGY", "cluster")] },
-        Step { name: "the same behind sentinels", command: OVER_ANOTHER, env: &[("DISTLOCK_TOPOLOGY", "sentinel")] },
-    ],
-    &[Step { name: "the same over PostgreSQL", command: OVER_POSTGRES, env: &[("DISTLOCK_TOPOLOGY", "postgres")] }],
-    &[Step { name: "the same behind pgbouncer", command: OVER_PGBOUNCER, env: &[("DISTLOCK_TOPOLOGY", "pgbouncer")] }],
+    &[Step {
+        name: "behaviour of every store",
+        command: "cargo test --workspace --all-features --test behavior",
+        env: &[],
+    }],
     &[Step { name: "documentation tests", command: "cargo test --workspace --all-features --doc", env: &[] }],
     // Without a build, which the tests have done.
     &[Step {
@@ -220,7 +194,7 @@ fn built() -> PathBuf {
 }
 
 fn run_steps(times: &mut Times) -> Result<(), String> {
-    timed(times, "what the tests need", needs::install_missing)?;
+    timed(times, "what the tests need", || needs::install_missing().and_then(|()| conda::install_servers().map(drop)))?;
     for group in GROUPS {
         match group {
             [step] => timed(times, step.name, || step.run())?,

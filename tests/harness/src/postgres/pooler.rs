@@ -11,13 +11,13 @@ use crate::eventually::SOON;
 use crate::server::free_port;
 use crate::tied;
 
-pub(super) struct Pooler {
+pub struct Pooler {
     port: u16,
     process: Child,
 }
 
 impl Pooler {
-    pub(super) async fn start(server: &Postgres) -> Pooler {
+    pub async fn start(server: &Postgres) -> Pooler {
         for _ in 0..5 {
             let port = free_port();
             let mut pooler = Pooler { port, process: launch(server, port).await };
@@ -28,7 +28,7 @@ impl Pooler {
         panic!("pgbouncer ended at once, five times: {}", server.folder.read("pgbouncer.log"));
     }
 
-    pub(super) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 

@@ -28,6 +28,11 @@ impl Postgres {
         self.query(sql).await;
     }
 
+    /// Connects to the database `postgres`.
+    pub async fn session(&self) -> Session {
+        Session::start(self.socket("postgres")).await
+    }
+
     /// Whether the server answers within a second.
     pub async fn answers(&self) -> bool {
         query(self.socket("postgres"), "SELECT 1", Duration::from_secs(1)).await.is_ok()
@@ -54,14 +59,14 @@ pub(super) async fn query(config: Config, sql: &str, patience: Duration) -> Resu
 }
 
 /// A connection for many statements. To start a session takes the server longer than most of them.
-pub(super) struct Session(Arc<Client>);
+pub struct Session(Arc<Client>);
 
 impl Session {
     pub(super) async fn start(config: Config) -> Session {
         Session(Arc::new(on_backstage(connect(config)).await.unwrap()))
     }
 
-    pub(super) async fn query(&self, sql: &str) -> Rows {
+    pub async fn query(&self, sql: &str) -> Rows {
         let (client, text) = (self.0.clone(), sql.to_owned());
         let answer = on_backstage(timeout(PATIENCE, async move { client.simple_query(&text).await })).await;
         rows(answer, PATIENCE).unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))

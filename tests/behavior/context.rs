@@ -1,0 +1,143 @@
+//! What a test gets: an empty namespace of a store, and lock managers for it.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use distlock::{Backoff, LockManager, LockManagerBuilder};
+use futures_util::future::join_all;
+
+use crate::call::Mode;
+use crate::fixture::{Capability, Entry, Fixture, Servers};
+use crate::spy::Spy;
+
+/// The default ttl. It outlasts every test, so a lock that is free was released.
+pub(crate) const TTL: Duration = Duration::from_secs(600);
+
+/// The ttl in tests that wait for a real renewal.
+pub(crate) const SHORT_TTL: Duration = Duration::from_secs(8);
+
+/// A timeout that only turns a hang into a failure.
+pub(crate) const LONG: Duration = Duration::from_secs(60);
+
+pub(crate) struct Context {
+    /// Annotated functions use this lock manager. Its owner is `ours`.
+    pub(crate) locks: LockManager,
+    /// Stands for another process. Its owner is `other`.
+    pub(crate) other: LockManager,
+    pub(crate) namespace: String,
+    capabilities: &'static [Capability],
+    managers: RefCell<Vec<LockManager>>,
+    pub(crate) fixture: Arc<dyn Fixture>,
+}
+
+impl Context {
+    pub(crate) async fn new(fixture: Arc<dyn Fixture>, capabilities: &'static [Capability]) -> Context {
+        let namespace = format!("test_{}", uuid::Uuid::new_v4().simple());
+        fixture.create(&namespace).await;
+        let connect = async |owner| with_defaults(fixture.builder(&namespace)).owner(owner).build().await.unwrap();
+        let (locks, other) = tokio::join!(connect("ours"), connect("other"));
+        locks.migrate().await.unwrap();
+        let managers = RefCell::new(vec![locks.clone(), other.clone()]);
+        Context { locks, other, namespace, capabilities, managers, fixture }
+    }
+
+    pub(crate) fn has(&self, capability: Capability) -> bool {
+        self.capabilities.contains(&capability)
+    }
+
+    /// The modes that the store has.
+    pub(crate) fn modes(&self) -> Vec<Mode> {
+        Mode::ALL.into_iter().filter(|mode| !mode.is_shared() || self.has(Capability::Shared)).collect()
+    }
+
+    pub(crate) fn builder(&self) -> LockManagerBuilder {
+        with_defaults(self.fixture.builder(&self.namespace))
+    }
+
+    /// Connects one more lock manager.
+    pub(crate) async fn manager(&self) -> LockManager {
+        self.build(self.builder()).await
+    }
+
+    /// Connects a lock manager whose requests time out, for outages. Its calls need `wait` to get through on a slow machine.
+    pub(crate) async fn impatient(&self) -> LockManager {
+        self.build(self.builder().command_timeout(Duration::from_millis(500))).await
+    }
+
+    /// Connects a lock manager whose requests go through a spy.
+    pub(crate) async fn spied(&self) -> (LockManager, Arc<Spy>) {
+        let spy = Spy::around(self.builder().build().await.unwrap().store());
+        (self.build(with_defaults(LockManager::builder().store(spy.clone()))).await, spy)
+    }
+
+    async fn build(&self, builder: LockManagerBuilder) -> LockManager {
+        let manager = builder.build().await.unwrap();
+        self.managers.borrow_mut().push(manager.clone());
+        manager
+    }
+
+    pub(crate) fn servers(&self) -> &dyn Servers {
+        assert_eq!(Arc::strong_count(&self.fixture), 1, "other tests share the servers; declare `Servers`");
+        self.fixture.servers().unwrap()
+    }
+
+    pub(crate) async fn expire(&self, key: &str) {
+        self.fixture.expire(&self.namespace, key).await;
+    }
+
+    pub(crate) async fn entries(&self) -> Vec<(String, Entry)> {
+        self.fixture.entries(&self.namespace).await
+    }
+
+    pub(crate) async fn count(&self, key: &str, entry: Entry) -> usize {
+        self.entries().await.iter().filter(|found| found.0 == key && found.1 == entry).count()
+    }
+
+    pub(crate) async fn holders(&self, key: &str) -> usize {
+        self.count(key, Entry::Holder).await
+    }
+
+    pub(crate) async fn until_holders(&self, key: &str, count: usize) {
+        until(&format!("{count} holders of `{key}`"), async || self.holders(key).await == count).await;
+    }
+
+    pub(crate) async fn until_waiters(&self, key: &str, count: usize) {
+        until(&format!("{count} waiters for `{key}`"), async || self.count(key, Entry::Waiter).await == count).await;
+    }
+
+    pub(crate) async fn until_saved(&self, key: &str) {
+        until(&format!("the result of `{key}`"), async || self.count(key, Entry::Result).await == 1).await;
+    }
+
+    /// Ends every test. Only results may stay in the store.
+    pub(crate) async fn assert_nothing_is_left(&self) {
+        let is_lock = |(_, entry): &(String, Entry)| !matches!(entry, Entry::Waiter | Entry::Result);
+        let (begin, mut left) = (Instant::now(), Vec::new());
+        until("the releases", async || {
+            left = self.entries().await;
+            !left.iter().any(is_lock) || begin.elapsed() > LONG / 2
+        })
+        .await;
+        assert!(!left.iter().any(is_lock), "locks are left: {left:?}");
+        // A queue entry soon expires, so polling for its end would prove nothing. A shutdown awaits the pending releases.
+        join_all(self.managers.take().iter().map(|manager| manager.shutdown(LONG))).await;
+        let left = self.entries().await;
+        assert!(left.iter().all(|(_, entry)| *entry != Entry::Waiter), "waiters are left: {left:?}");
+    }
+}
+
+fn with_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
+    let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50)).unwrap();
+    builder.ttl(TTL).command_timeout(LONG).backoff(backoff)
+}
+
+/// Polls until `check` returns `true`.
+pub(crate) async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
+    let begin = Instant::now();
+    while !check().await {
+        assert!(begin.elapsed() < LONG, "after {LONG:?}, still waiting for {what}");
+        // The pause grows, so that a long wait costs little CPU.
+        tokio::time::sleep((begin.elapsed() / 4).min(Duration::from_millis(100))).await;
+    }
+}

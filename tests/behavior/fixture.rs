@@ -1,0 +1,131 @@
+//! What the suite needs of a store: its servers, a view of its data, and faults.
+
+mod memory;
+mod redis;
+mod postgres;
+
+use async_trait::async_trait;
+use distlock::LockManagerBuilder;
+use futures_util::future::join_all;
+use harness::proxy::{Proxy, Way};
+
+pub(crate) use self::memory::Memory;
+pub(crate) use self::postgres::Postgres;
+pub(crate) use self::redis::Redis;
+
+/// What a store may have, and a test may need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Capability {
+    /// A FIFO queue for the waiters of all processes.
+    Queue,
+    /// Read-write locks and semaphores.
+    Shared,
+    /// A caller that retries reserves a shared lock for a moment, and takes no position in the queue.
+    Reservations,
+    Fencing,
+    /// Saved results of idempotent calls.
+    Results,
+    /// See [`Servers`]. A test that needs them gets its own.
+    Servers,
+}
+
+/// How lock managers reach the servers. Only faults need a proxy, and the PostgreSQL store takes it for a pooler.
+#[derive(Clone, Copy)]
+pub(crate) enum Route {
+    Direct,
+    Proxied,
+}
+
+/// A running store. Each test has a namespace in it.
+#[async_trait]
+pub(crate) trait Fixture: Send + Sync + 'static {
+    /// Prepares a namespace.
+    async fn create(&self, _namespace: &str) {}
+
+    fn builder(&self, namespace: &str) -> LockManagerBuilder;
+
+    /// Lists the entries with their keys. Fencing counters and reservations are left out, since they outlive their callers.
+    async fn entries(&self, namespace: &str) -> Vec<(String, Entry)>;
+
+    /// Ends the leases of all holders of a key, and tells nobody.
+    async fn expire(&self, namespace: &str, key: &str);
+
+    fn servers(&self) -> Option<&dyn Servers>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Entry {
+    Holder,
+    Waiter,
+    Result,
+    /// A lock on too few servers for a quorum.
+    Minority,
+    Unknown,
+}
+
+impl Entry {
+    fn named(name: &str) -> Entry {
+        match name {
+            "holds" => Entry::Holder,
+            "waits" => Entry::Waiter,
+            "result" => Entry::Result,
+            _ => Entry::Unknown,
+        }
+    }
+}
+
+/// The servers of a store. A fault hits all of them.
+#[async_trait]
+pub(crate) trait Servers: Sync {
+    /// The proxies between lock managers and servers. The fixture's own requests bypass them.
+    fn proxies(&self) -> Vec<&Proxy>;
+
+    fn freeze(&self);
+
+    fn thaw(&self);
+
+    /// Kills the servers, and starts them with their data.
+    async fn restart(&self);
+
+    async fn set_last_fencing_token(&self, namespace: &str, key: &str, token: u64);
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Outage {
+    /// The servers are paused. They run all requests afterwards.
+    Freeze,
+    /// Connections stay open, and requests never arrive.
+    Silence,
+    /// Requests arrive, and answers never do.
+    LostAnswers,
+    /// Connections are closed, and new ones refused.
+    Refusal,
+}
+
+impl Outage {
+    pub(crate) const ALL: [Outage; 4] = [Outage::Freeze, Outage::Silence, Outage::LostAnswers, Outage::Refusal];
+}
+
+impl dyn Servers + '_ {
+    pub(crate) async fn begin(&self, outage: Outage) {
+        let proxies = self.proxies().into_iter();
+        match outage {
+            Outage::Freeze => self.freeze(),
+            Outage::Silence => proxies.for_each(Proxy::blackhole),
+            Outage::LostAnswers => proxies.for_each(|proxy| proxy.hold(Way::Replies)),
+            Outage::Refusal => drop(join_all(proxies.map(Proxy::refuse)).await),
+        }
+    }
+
+    pub(crate) async fn end(&self, outage: Outage) {
+        let proxies = self.proxies().into_iter();
+        match outage {
+            Outage::Freeze => self.thaw(),
+            Outage::Silence | Outage::LostAnswers => proxies.for_each(|proxy| {
+                proxy.reset();
+                proxy.pass();
+            }),
+            Outage::Refusal => drop(join_all(proxies.map(Proxy::accept)).await),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! A store around another one, which counts, holds and drops requests.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use distlock::FencingToken;
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported, WaitEvent,
+};
+use tokio::sync::watch;
+
+use crate::context::until;
+
+const REPEATED: &str = "repeated release";
+
+pub(crate) struct Spy {
+    pub(crate) inner: Arc<dyn Store>,
+    requests: Mutex<Vec<&'static str>>,
+    callers: Mutex<Callers>,
+    fault: watch::Sender<Option<Fault>>,
+}
+
+/// By key and token.
+type Callers = BTreeMap<(String, String), Caller>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    Waits {
+        is_asking: bool,
+    },
+    /// The store has asked for the release to be repeated.
+    Unsettled,
+    Other,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    HoldRequests,
+    HoldAnswers,
+    DropRequests,
+    DropNextAnswer,
+}
+
+impl Spy {
+    pub(crate) fn around(inner: Arc<dyn Store>) -> Arc<Spy> {
+        Arc::new(Spy { inner, requests: Mutex::default(), callers: Mutex::default(), fault: watch::Sender::default() })
+    }
+
+    /// The methods that were called so far, such as `acquire`. A release that the store wants repeated counts once.
+    pub(crate) fn requests(&self) -> Vec<&'static str> {
+        self.requests.lock().unwrap().iter().copied().filter(|method| *method != REPEATED).collect()
+    }
+
+    pub(crate) fn callers(&self) -> Callers {
+        self.callers.lock().unwrap().clone()
+    }
+
+    /// Returns when a caller is in the queue, and has no request in flight. Such a request could still bring it a full lease.
+    pub(crate) async fn until_queued(&self, key: &str) {
+        let is_queued =
+            |(id, caller): (&(String, String), &Caller)| id.0 == key && *caller == Caller::Waits { is_asking: false };
+        until("a refused waiter", async || self.callers().iter().any(is_queued)).await;
+    }
+
+    pub(crate) fn inject(&self, fault: Fault) {
+        self.fault.send_replace(Some(fault));
+    }
+
+    /// Ends the fault. What was held goes on.
+    pub(crate) fn heal(&self) {
+        self.fault.send_replace(None);
+    }
+
+    fn note(&self, locks: &[Lock<'_>], caller: Caller) {
+        self.callers.lock().unwrap().extend(locks.iter().map(|lock| (id(lock), caller)));
+    }
+
+    async fn send<T>(&self, method: &'static str, request: Boxed<'_, T>) -> Result<T, StoreError> {
+        self.requests.lock().unwrap().push(method);
+        if self.wait_out(Fault::HoldRequests).await == Some(Fault::DropRequests) {
+            return Err(dropped());
+        }
+        let answer = request.await;
+        if self.wait_out(Fault::HoldAnswers).await == Some(Fault::DropNextAnswer) {
+            self.heal();
+            return Err(dropped());
+        }
+        Ok(answer)
+    }
+
+    /// Returns the fault that follows.
+    async fn wait_out(&self, fault: Fault) -> Option<Fault> {
+        *self.fault.subscribe().wait_for(|current| *current != Some(fault)).await.unwrap()
+    }
+
+    async fn send_batch<T: Send>(
+        &self,
+        method: &'static str,
+        request: Batch<T>,
+        locks: &[Lock<'_>],
+        answer: Answer<'_, T>,
+    ) {
+        let answers = Mutex::new(Vec::new());
+        let collect = |index, outcome| answers.lock().unwrap().push((index, outcome));
+        if self.send(method, request(&self.inner, locks, &collect)).await.is_err() {
+            return (0..locks.len()).for_each(|index| answer(index, Err(dropped())));
+        }
+        for (index, outcome) in answers.into_inner().unwrap() {
+            answer(index, outcome);
+        }
+    }
+}
+
+type Batch<T> = for<'a> fn(&'a Arc<dyn Store>, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>;
+
+fn id(lock: &Lock<'_>) -> (String, String) {
+    (lock.key.to_owned(), lock.token.to_owned())
+}
+
+fn dropped() -> StoreError {
+    StoreError::unanswered("dropped by the test")
+}
+
+impl fmt::Debug for Spy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl Store for Spy {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        self.inner.check(lock)
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.inner.connect()
+    }
+
+    fn may_overtake(&self) -> bool {
+        self.inner.may_overtake()
+    }
+
+    fn schema(&self) -> Option<Arc<str>> {
+        self.inner.schema()
+    }
+
+    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+        self.inner.migrate()
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        self.note(locks, Caller::Other);
+        Box::pin(async move { self.send("acquire", self.inner.acquire(locks)).await? })
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        drop(self.inner.wait(lock, report)?);
+        Some(Box::pin(async move {
+            let report = |event: WaitEvent<'_>| {
+                self.note(&[lock], Caller::Waits { is_asking: !matches!(event, WaitEvent::Refused(_)) });
+                report(event);
+            };
+            let answer = self.send("wait", self.inner.wait(lock, &report).unwrap()).await;
+            self.note(&[lock], Caller::Other);
+            answer?
+        }))
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(self.send_batch("renew", Store::renew, locks, answer))
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let repeats = |lock| self.callers.lock().unwrap().get(&id(lock)) == Some(&Caller::Unsettled);
+            let method = if locks.iter().all(repeats) { REPEATED } else { "release" };
+            let answer = |index: usize, outcome: Result<Released, StoreError>| {
+                let is_unsettled = matches!(outcome, Ok(Released { settled: false, .. }));
+                self.note(&locks[index..=index], if is_unsettled { Caller::Unsettled } else { Caller::Other });
+                answer(index, outcome);
+            };
+            self.send_batch(method, Store::release, locks, &answer).await;
+        })
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move { self.send("fencing_token", self.inner.fencing_token(lock)).await? })
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(async move { self.send("result", self.inner.result(lock)).await? })
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        Box::pin(async move { self.send("forget", self.inner.forget(lock)).await? })
+    }
+
+    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
+        self.inner.run_in_background(lost)
+    }
+}

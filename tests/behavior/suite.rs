@@ -1,0 +1,84 @@
+//! The tests. Each is an `async fn(&Context)`, and is listed in its module with the capabilities that it needs.
+//!
+//! A slow machine may only slow a test. So a test forces expiry, waits for events, and asserts order, counts and lower bounds. It
+//! needn't check that its locks are released in the end: the runner does.
+
+#![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
+
+use std::cell::{Cell, RefCell};
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use distlock::{Lease, LockError, LockManager, LockRequest, LostReason, OnLost, distributed_lock};
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, join_all};
+use tokio::sync::{Barrier, oneshot};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::call::Mode::{self, Permits, Plain, Read, Write};
+use crate::call::{
+    Body, Call, Outcome, Work, hold, lost, pay, poll_until, refused, returns, start, under, wait_or_retry, waiter,
+};
+use crate::context::{Context, LONG, SHORT_TTL, TTL, until};
+use crate::fixture::{Capability, Entry, Outage};
+use crate::spy::Fault;
+
+pub(crate) struct Test {
+    pub(crate) path: &'static str,
+    pub(crate) needs: &'static [Capability],
+    pub(crate) run: fn(&Context) -> LocalBoxFuture<'_, ()>,
+}
+
+/// Lists the tests of a module. A test that isn't listed is dead code, which the compiler reports.
+macro_rules! tests {
+    ($($test:ident $(($($need:ident),+))?),+ $(,)?) => {
+        pub(super) const TESTS: &[Test] = &[$(Test {
+            path: concat!(module_path!(), "::", stringify!($test)),
+            needs: &[$($(Capability::$need),+)?],
+            run: |cx| Box::pin($test(cx)),
+        }),+];
+    };
+}
+
+mod store;
+mod renewal;
+mod loss;
+mod release;
+mod cancel;
+mod exclusion;
+mod queue;
+mod shared;
+mod fairness;
+mod multi_key;
+mod nesting;
+mod reentrancy;
+mod fencing;
+mod idempotent;
+mod on_drop;
+mod runtimes;
+mod outages;
+
+pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
+    [
+        store::TESTS,
+        renewal::TESTS,
+        loss::TESTS,
+        release::TESTS,
+        cancel::TESTS,
+        exclusion::TESTS,
+        queue::TESTS,
+        shared::TESTS,
+        fairness::TESTS,
+        multi_key::TESTS,
+        nesting::TESTS,
+        reentrancy::TESTS,
+        fencing::TESTS,
+        idempotent::TESTS,
+        on_drop::TESTS,
+        runtimes::TESTS,
+        outages::TESTS,
+    ]
+    .into_iter()
+    .flatten()
+}

@@ -1,0 +1,107 @@
+//! Mutual exclusion, and what a refused caller is told.
+
+use super::*;
+
+tests![
+    modes_share_or_exclude,
+    race_has_one_winner(Shared),
+    under_contention,
+    timeout_names_the_holder,
+    late_poll_is_busy,
+    retry_or_wait_ends_first
+];
+
+async fn modes_share_or_exclude(cx: &Context) {
+    for first in cx.modes() {
+        for second in cx.modes() {
+            let key = format!("{first:?}:{second:?}");
+            let (_holder, request) = (hold(first.of(cx.locks.lock(&key))).await, second.of(cx.other.lock(&key)));
+            if first == second && first.is_shared() {
+                drop(hold(request).await);
+            } else {
+                assert_eq!(refused(request).await, "ours", "{key}");
+            }
+        }
+    }
+}
+
+async fn race_has_one_winner(cx: &Context) {
+    for first in Mode::ALL {
+        for second in Mode::ALL {
+            let key = format!("{first:?}:{second:?}");
+            let outcomes =
+                join_all([first.of(cx.locks.lock(&key)), second.of(cx.other.lock(&key))].map(LockRequest::acquire));
+            let winners = outcomes.await.iter().flatten().count();
+            assert_eq!(winners, if first == second && first.is_shared() { 2 } else { 1 }, "{key}");
+        }
+    }
+}
+
+/// The callers are futures of one task, which exclude each other as processes do.
+async fn under_contention(cx: &Context) {
+    let inside = RefCell::new(Vec::new());
+    let caller = async |number: usize, mode: Mode| {
+        for turn in 0..4 {
+            let request = mode.of([&cx.locks, &cx.other][number / 4 % 2].lock("k"));
+            under(wait_or_retry(request, number + turn), async {
+                let others = inside.borrow().clone();
+                let limit = if mode == Read { usize::MAX } else { usize::from(mode.is_shared()) };
+                assert!(
+                    others.len() <= limit && others.iter().all(|other| *other == mode),
+                    "{mode:?} beside {others:?}"
+                );
+                inside.borrow_mut().push(mode);
+                // Others ask meanwhile.
+                sleep(Duration::from_millis(2)).await;
+                inside.borrow_mut().pop();
+            })
+            .await;
+        }
+    };
+    join_all(cx.modes().into_iter().cycle().take(12).enumerate().map(|(number, mode)| caller(number, mode))).await;
+}
+
+/// Repeats a short wait until it names the holder. A slow store may not answer within it.
+pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
+    let wait = Duration::from_millis(300);
+    until("a wait that names the holder", async || {
+        let begin = Instant::now();
+        let error = request().wait(wait).acquire().await.unwrap_err();
+        let LockError::Busy { holder, remaining, waited, .. } = error else { return false };
+        assert!(wait <= waited && waited <= begin.elapsed(), "{waited:?}");
+        holder == owner && remaining > LONG
+    })
+    .await;
+}
+
+async fn timeout_names_the_holder(cx: &Context) {
+    let holder = hold(cx.other.lock("k")).await;
+    times_out(|| cx.locks.lock("k"), "other").await;
+    let first = waiter(cx.locks.lock("k")).await;
+    times_out(|| cx.locks.lock("k"), "other").await;
+    drop(holder);
+    let _first = first.await.unwrap();
+    let error = cx.locks.lock("k").wait(Duration::from_millis(300)).acquire().await.unwrap_err();
+    assert!(error.is_busy() && error.to_string().contains("ours"), "{error}");
+}
+
+async fn late_poll_is_busy(cx: &Context) {
+    let _holder = hold(cx.other.lock("k")).await;
+    until("a call to hear of the holder", async || {
+        let mut call = cx.locks.lock("k").wait(Duration::from_millis(200)).acquire().boxed();
+        if call.as_mut().now_or_never().is_some() {
+            return false;
+        }
+        // The wait ends while nobody polls the call.
+        sleep(Duration::from_millis(300)).await;
+        call.await.unwrap_err().is_busy()
+    })
+    .await;
+}
+
+async fn retry_or_wait_ends_first(cx: &Context) {
+    let _holder = hold(cx.other.lock("k")).await;
+    // The backoff limits the wait then, and a slow store may not answer within it.
+    until("a refusal", async || cx.locks.lock("k").wait(TTL).retry(1).acquire().await.unwrap_err().is_busy()).await;
+    times_out(|| cx.locks.lock("k").retry(u32::MAX), "other").await;
+}

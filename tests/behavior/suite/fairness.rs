@@ -1,0 +1,110 @@
+//! Neither readers nor writers starve. A caller that retries reserves a shared lock for about a second.
+
+use distlock::Backoff;
+
+use super::*;
+
+tests![
+    readers_do_not_starve_writers(Shared),
+    retrying_writer_does_not_starve_readers(Reservations),
+    reservation_admits_only_writers_and_expires(Reservations),
+    reservation_overtakes_the_queue(Reservations, Queue),
+    waiter_leaves_no_reservation(Shared, Queue, Fencing)
+];
+
+pub(super) const RESERVED: &str = "another caller, which waits for it";
+
+async fn is_reserved(request: LockRequest) -> bool {
+    matches!(request.run(returns(1)).await, Err(LockError::Busy { holder, .. }) if holder == RESERVED)
+}
+
+async fn readers_do_not_starve_writers(cx: &Context) {
+    let case = async |mode: Mode, turn: usize| {
+        let key = format!("{mode:?}:{turn}");
+        let reader = || mode.of(cx.other.lock(&key));
+        let mut current = hold(reader()).await;
+        // Each reader stays until the next one is in. So the lock is never free, unless newcomers are refused.
+        let relay = async {
+            loop {
+                current = if let Ok(next) = reader().acquire().await {
+                    current.release().await.unwrap();
+                    next
+                } else {
+                    current.release().await.unwrap();
+                    hold(reader().retry(u32::MAX)).await
+                };
+                yield_now().await;
+            }
+        };
+        poll_until(relay, hold(wait_or_retry(cx.locks.lock(&key), turn))).await;
+    };
+    join_all([case(Read, 0), case(Read, 1), case(Permits(9), 0), case(Permits(9), 1)]).await;
+}
+
+async fn retrying_writer_does_not_starve_readers(cx: &Context) {
+    let reader = || Read.of(cx.other.lock("k"));
+    let _kept = hold(reader()).await;
+    poll_until(cx.locks.lock("k").retry(u32::MAX).acquire(), async {
+        for _ in 0..2 {
+            until("a reservation", async || is_reserved(reader()).await).await;
+            drop(hold(reader().retry(u32::MAX)).await);
+        }
+    })
+    .await;
+}
+
+/// Has a request refused once, and drops it in a pause that would outlast the test. Returns whether its reservation was seen.
+async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bool {
+    let call = request.retry(1).backoff(Backoff::new(TTL, TTL).unwrap()).acquire();
+    tokio::select! {
+        _ = tokio::time::timeout(SHORT_TTL, call) => false,
+        () = until("a reservation", async || is_reserved(newcomer()).await) => true,
+    }
+}
+
+async fn reservation_admits_only_writers_and_expires(cx: &Context) {
+    let lock = |mode: Mode| mode.of(cx.other.lock("k"));
+    // On a slow machine, a reservation may end before it is checked.
+    until("a reservation of a free lock", async || {
+        let reader = hold(lock(Read).wait(LONG)).await;
+        reserve(cx.locks.lock("k"), || lock(Read)).await;
+        reader.release().await.unwrap();
+        is_reserved(lock(Read)).await && is_reserved(lock(Permits(2))).await
+    })
+    .await;
+    drop(hold(lock(Write)).await);
+    let _reader = hold(Read.of(cx.other.lock("unused"))).await;
+    let newcomer = || Read.of(cx.other.lock("unused"));
+    until("a reservation", async || reserve(cx.locks.lock_all(["a", "unused"]), newcomer).await).await;
+    drop(hold(newcomer().wait(LONG)).await);
+}
+
+/// The waiter is refused because of the reservation. So the caller that has it must not wait for the queue.
+async fn reservation_overtakes_the_queue(cx: &Context) {
+    for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
+        let newcomer = || held.of(cx.other.lock(key));
+        // On a slow machine, the reservation may end before it is used.
+        until("the reservation to be used", async || {
+            let holder = hold(newcomer().wait(LONG)).await;
+            reserve(retries.of(cx.locks.lock(key)), newcomer).await;
+            let waiting = waiter(newcomer()).await;
+            until("a waiter", async || waiting.is_finished() || cx.count(key, Entry::Waiter).await == 1).await;
+            holder.release().await.unwrap();
+            let is_first = retries.of(cx.locks.lock(key)).run(returns(1)).await.is_ok();
+            drop(waiting.await.unwrap());
+            is_first
+        })
+        .await;
+    }
+}
+
+async fn waiter_leaves_no_reservation(cx: &Context) {
+    for request in [cx.locks.lock("k").fencing_token(true), cx.locks.lock_all(["k", "l"])] {
+        let (reader, writer) = (hold(Read.of(cx.other.lock("k"))).await, waiter(request).await);
+        cx.until_waiters("k", 1).await;
+        refused(Read.of(cx.other.lock("k"))).await;
+        drop(reader);
+        writer.await.unwrap().release().await.unwrap();
+        Read.of(cx.other.lock("k")).run(returns(1)).await.unwrap();
+    }
+}

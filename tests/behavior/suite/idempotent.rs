@@ -1,0 +1,160 @@
+//! The function runs once, and every other call gets its result.
+
+use distlock::store::{Lock, Save};
+use distlock::{key, track_replay};
+
+use super::*;
+
+tests![
+    replay_is_one_request(Results),
+    failure_is_not_saved(Results),
+    waiters_get_the_result(Results, Queue),
+    replay_overtakes_a_plain_call(Results, Queue),
+    waiter_gets_a_nested_result(Results),
+    result_expires_under_load(Results),
+    forget_under_load(Results),
+    forget_any_key(Results),
+    unreadable_result_is_an_error(Results),
+    fingerprint_is_hashed(Results),
+    replays_are_tracked(Results)
+];
+
+#[distributed_lock(key = "order:<shop>:<id>", idempotent = "1h", fingerprint = card)]
+async fn charge(shop: &str, id: &str, card: &str) -> Result<(), LockError> {
+    Ok(())
+}
+
+/// Makes a call that must get a saved result.
+pub(super) fn replay(request: LockRequest) -> Work<'static> {
+    pay(request, async { panic!("the function runs again") }.boxed())
+}
+
+async fn replay_is_one_request(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    assert_eq!(pay(cx.locks.lock("k"), returns(1)).await.unwrap(), 1);
+    for locks in [&locks, &cx.locks] {
+        assert_eq!(replay(locks.lock("k")).await.unwrap(), 1);
+    }
+    assert_eq!(spy.requests(), ["acquire"]);
+    assert_eq!(cx.entries().await, [("k".to_owned(), Entry::Result)]);
+}
+
+async fn failure_is_not_saved(cx: &Context) {
+    let failed = pay(cx.locks.lock("k"), async { Err(LockError::NotInstalled) }.boxed()).await;
+    assert!(matches!(failed, Err(LockError::NotInstalled)));
+    assert_eq!(pay(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
+}
+
+async fn waiters_get_the_result(cx: &Context) {
+    let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
+    let mut calls: Vec<_> =
+        [&cx.locks, &cx.other].repeat(20).iter().map(|locks| tokio::spawn(replay(locks.lock("k").wait(TTL)))).collect();
+    calls.push(tokio::spawn(replay(cx.other.lock("k").retry(u32::MAX))));
+    cx.until_waiters("k", 1).await;
+    assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
+    assert_eq!(first.finish().await.unwrap(), 7);
+    for call in calls {
+        assert_eq!(call.await.unwrap().unwrap(), 7);
+    }
+}
+
+/// A refund, for example, waits for the same lock and keeps it for long.
+async fn replay_overtakes_a_plain_call(cx: &Context) {
+    let cases = [
+        (&["a"][..], &cx.locks, &cx.locks),
+        (&["b"], &cx.other, &cx.locks),
+        (&["transfer", "account"], &cx.locks, &cx.other),
+    ];
+    for (keys, payer, refunder) in cases {
+        let (request, shared) = (|locks: &LockManager| locks.lock_all(keys.to_vec()), *keys.last().unwrap());
+        let first = Call::idempotent(request(payer).wait(LONG)).await;
+        let refund = waiter(refunder.lock(shared)).await;
+        cx.until_waiters(shared, usize::from(!std::ptr::eq(payer, refunder))).await;
+        let second = start(replay(request(&cx.locks).wait(TTL))).await;
+        first.finish().await.unwrap();
+        let _refund = refund.await.unwrap();
+        assert_eq!(second.await.unwrap().unwrap(), 7);
+        for request in [request(&cx.locks), request(&cx.locks).wait(TTL)] {
+            assert_eq!(replay(request).await.unwrap(), 7);
+        }
+    }
+}
+
+async fn waiter_gets_a_nested_result(cx: &Context) {
+    under(cx.locks.lock("k").wait(LONG), async {
+        let second = start(replay(cx.locks.lock("k").wait(TTL))).await;
+        pay(cx.locks.lock("k"), returns(7)).await.unwrap();
+        assert_eq!(second.await.unwrap().unwrap(), 7);
+    })
+    .await;
+}
+
+/// Keeps the local queue busy, until each caller gets another result than 1.
+async fn replay_until_rerun(cx: &Context) {
+    let caller = async |_| {
+        while pay(cx.locks.lock("k").wait(LONG), returns(2)).await.unwrap() == 1 {
+            yield_now().await;
+        }
+    };
+    join_all((0..20).map(caller)).await;
+}
+
+async fn result_expires_under_load(cx: &Context) {
+    let (begin, keep) = (Instant::now(), Duration::from_secs(1));
+    let first =
+        Call::of(|work| cx.locks.lock("k").wait(LONG).idempotent(keep).run(work.map(|_| Ok(1)).boxed()).boxed()).await;
+    tokio::join!(replay_until_rerun(cx), first.finish()).1.unwrap();
+    assert!(begin.elapsed() >= keep);
+}
+
+async fn forget_under_load(cx: &Context) {
+    assert!(!cx.locks.forget("k").await.unwrap());
+    let first = Call::of(|work| pay(cx.locks.lock("k").wait(LONG), work.map(|_| Ok(1)).boxed())).await;
+    tokio::join!(replay_until_rerun(cx), async {
+        first.finish().await.unwrap();
+        assert!(cx.locks.forget("k").await.unwrap());
+    });
+}
+
+async fn forget_any_key(cx: &Context) {
+    for (shop, id) in [("s", "50%off"), ("a:b", "{c}"), ("ä\n", "\0")] {
+        charge(shop, id, "card").await.unwrap();
+        assert!(cx.other.forget(key!("order:<shop>:{id.trim_end()}").unwrap()).await.unwrap(), "{shop:?} {id:?}");
+        charge(shop, id, "other").await.unwrap();
+    }
+}
+
+async fn unreadable_result_is_an_error(cx: &Context) {
+    cx.locks.lock("text").idempotent(TTL).run(async { Ok::<_, LockError>("a text".to_owned()) }).await.unwrap();
+    let mut lock = Lock::new("foreign", "00000000-0000-4000-8000-000000000000", TTL);
+    (lock.save, lock.timeout) = (Some(Save { result: "no record", keep: TTL, late: true }), LONG);
+    cx.locks.store().renew(&[lock], &|_, _| ()).await;
+    for key in ["text", "foreign"] {
+        let outcome = replay(cx.locks.lock(key)).await;
+        assert!(matches!(outcome, Err(LockError::UnreadableResult { .. })), "{outcome:?}");
+    }
+}
+
+async fn fingerprint_is_hashed(cx: &Context) {
+    let stored = async |id, card: &str| {
+        charge("s", id, card).await.unwrap();
+        let key = format!("order:s:{id}");
+        let mut lock = Lock::new(&key, "", TTL);
+        lock.timeout = LONG;
+        let record = cx.locks.store().result(lock).await.unwrap().unwrap();
+        assert!(!record.contains(card) && record.len() < 1_000, "{record}");
+        serde_json::from_str::<serde_json::Value>(&record).unwrap()["fingerprint"].take()
+    };
+    let card = "4242424242424242";
+    assert_ne!(stored("1", card).await, stored("2", card).await, "the hash has a salt");
+    stored("3", &card.repeat(10_000)).await;
+    assert!(!format!("{:?}", cx.locks.lock("k").idempotent(TTL).fingerprint(card)).contains(card));
+}
+
+async fn replays_are_tracked(cx: &Context) {
+    assert!(matches!(track_replay(charge("s", "1", "card")).await, (Ok(()), false)));
+    assert!(matches!(track_replay(track_replay(charge("s", "1", "card"))).await, ((Ok(()), true), true)));
+    assert!(matches!(track_replay(charge("s", "1", "other")).await, (Err(LockError::DifferentRequest { .. }), false)));
+    let outer = cx.locks.lock("outer").idempotent(TTL).run(charge("s", "1", "card"));
+    assert!(matches!(track_replay(outer).await, (Ok(()), false)), "the outer function has run");
+}

@@ -1,0 +1,101 @@
+//! Work that outlives its call keeps the locks: `on_drop = finish` and `Lease::spawn_blocking`.
+
+use distlock::OnDrop;
+
+use super::*;
+
+tests![
+    finish_saves_the_result(Results),
+    waiting_call_is_cancelled,
+    nested_call_keeps_the_outer_locks(Results),
+    outer_call_does_not_wait(Results),
+    shutdown_waits(Results),
+    closure_keeps_the_locks,
+    result_is_saved_while_closure_runs(Results)
+];
+
+#[distributed_lock(key = key, wait = LONG, idempotent = "1h", on_drop = finish)]
+async fn charge(key: &'static str, work: Work<'static>) -> Outcome {
+    work.await
+}
+
+async fn finish_saves_the_result(cx: &Context) {
+    let body = Body::default();
+    poll_until(charge("k", body.returns(1)), body.started()).await;
+    assert!(cx.holders("k").await == 1 && body.is_running());
+    body.finish();
+    assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 1);
+}
+
+async fn waiting_call_is_cancelled(cx: &Context) {
+    let (_holder, (sender, mut receiver)) = (hold(cx.other.lock("k")).await, oneshot::channel());
+    let work = async move { Ok::<_, LockError>(sender.send(())) };
+    assert!(cx.locks.lock("k").wait(LONG).on_drop(OnDrop::Finish).run(work).now_or_never().is_none());
+    assert_eq!(receiver.try_recv(), Err(oneshot::error::TryRecvError::Closed), "the work is dropped with its call");
+}
+
+async fn nested_call_keeps_the_outer_locks(cx: &Context) {
+    let body = Body::default();
+    let nested = under(cx.locks.lock("k"), charge("k", body.returns(1)).map(drop));
+    poll_until(under(cx.locks.lock("account"), nested), body.started()).await;
+    assert_eq!([cx.holders("account").await, cx.holders("k").await], [1, 1]);
+    body.finish();
+    assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 1);
+}
+
+async fn outer_call_does_not_wait(cx: &Context) {
+    let body = Body::default();
+    under(cx.locks.lock("k"), poll_until(charge("k", body.returns(1)), body.started())).await;
+    assert_eq!(cx.holders("k").await, 1);
+    body.finish();
+    assert_eq!(charge("k", returns(2)).await.unwrap(), 1);
+}
+
+async fn shutdown_waits(cx: &Context) {
+    let body = Body::default();
+    // The dropped call may still take further locks.
+    poll_until(charge("k", body.returns(1).then(|_| charge("ledger", returns(7))).boxed()), body.started()).await;
+    let mut shutdown = cx.locks.shutdown(LONG).boxed();
+    poll_until(&mut shutdown, yield_now()).await;
+    assert!(matches!(charge("new", returns(1)).await, Err(LockError::ShuttingDown)));
+    body.finish();
+    shutdown.await;
+    assert_eq!(cx.holders("k").await, 0);
+    assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 7);
+}
+
+/// The closure gives up in the end, because a runtime waits for it also after a failed assertion.
+fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
+    let runtime = tokio::runtime::Handle::current();
+    lease.spawn_blocking(move || runtime.block_on(tokio::time::timeout(LONG, work)).unwrap().unwrap()).boxed()
+}
+
+async fn closure_keeps_the_locks(cx: &Context) {
+    #[distributed_lock(key = "outer", global)]
+    #[distributed_lock(key = "k", global, lease = lease)]
+    async fn render(work: Work<'static>) -> Outcome {
+        block(&lease, work).await
+    }
+    let body = Body::default();
+    poll_until(render(body.returns(1)), body.started()).await;
+    let mut shutdown = cx.locks.shutdown(LONG).boxed();
+    // Without the closure, the shutdown would return as soon as both locks are free.
+    poll_until(&mut shutdown, sleep(Duration::from_millis(200))).await;
+    assert_eq!([cx.holders("outer").await, cx.holders("k").await], [1, 1]);
+    body.finish();
+    shutdown.await;
+    assert_eq!([cx.holders("outer").await, cx.holders("k").await], [0, 0]);
+}
+
+async fn result_is_saved_while_closure_runs(cx: &Context) {
+    #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease)]
+    async fn begin(work: Work<'static>, receipt: u32) -> Outcome {
+        drop(block(&lease, work));
+        Ok(receipt)
+    }
+    let body = Body::default();
+    assert_eq!(begin(body.returns(0), 1).await.unwrap(), 1);
+    assert_eq!(cx.other.scope(begin(returns(0), 2)).await.unwrap(), 1);
+    assert_eq!(cx.holders("k").await, 1);
+    body.finish();
+}

@@ -1,0 +1,145 @@
+//! The store fails for a while. No function runs unlocked, no lock stays, and no result is lost.
+
+use super::fencing::token_of;
+use super::idempotent::replay;
+use super::*;
+
+tests![
+    acquire_fails_closed(Servers),
+    restart_keeps_locks_and_tokens(Servers, Fencing),
+    result_is_saved_afterwards(Servers, Results),
+    result_outlasts_the_lease(Servers, Results),
+    result_outlasts_the_ttl(Servers, Results),
+    paused_process_does_not_return_its_result(Results),
+    lock_and_shutdown_wait_for_the_save(Results),
+    lost_answer_keeps_the_result(Results),
+    cancel_during_the_save_keeps_the_result(Results)
+];
+
+async fn acquire_fails_closed(cx: &Context) {
+    let locks = cx.impatient().await;
+    for outage in Outage::ALL {
+        let held = hold(locks.lock("held").wait(LONG)).await;
+        cx.servers().begin(outage).await;
+        let (acquired, released) = (locks.lock("k").wait(SHORT_TTL / 8).acquire(), held.release());
+        let outcomes = tokio::join!(acquired, released);
+        assert!(
+            matches!(outcomes, (Err(LockError::Store { .. }), Err(LockError::Store { .. }))),
+            "{outage:?}: {outcomes:?}"
+        );
+        cx.servers().end(outage).await;
+        drop(hold(cx.other.lock_all(["held", "k"]).wait(LONG)).await);
+    }
+}
+
+async fn restart_keeps_locks_and_tokens(cx: &Context) {
+    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&cx.locks, &["k"]).await);
+    cx.servers().restart().await;
+    assert!(token_of(&cx.other, &["k"]).await > before);
+    assert_eq!(refused(cx.other.lock("held").retry(3)).await, "ours");
+    drop(guard);
+}
+
+async fn result_is_saved_afterwards(cx: &Context) {
+    let locks = cx.impatient().await;
+    for outage in Outage::ALL {
+        let request = |locks: &LockManager| locks.lock(format!("{outage:?}")).wait(LONG);
+        let call = Call::idempotent(request(&locks)).await;
+        cx.servers().begin(outage).await;
+        assert_eq!(call.finish().await.unwrap(), 7, "{outage:?}");
+        cx.servers().end(outage).await;
+        assert_eq!(replay(request(&cx.other)).await.unwrap(), 7, "{outage:?}");
+    }
+    until("the releases", async || cx.entries().await.iter().all(|(_, entry)| *entry == Entry::Result)).await;
+    cx.servers().restart().await;
+    assert_eq!(replay(cx.other.lock("Refusal").wait(LONG)).await.unwrap(), 7);
+}
+
+/// A customer taps "pay" twice, and the outage outlasts the lease.
+async fn result_outlasts_the_lease(cx: &Context) {
+    let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
+    let second = start(replay(cx.locks.lock("k").wait(LONG))).await;
+    cx.servers().begin(Outage::Refusal).await;
+    assert_eq!(first.finish().await.unwrap(), 7);
+    cx.expire("k").await;
+    assert_eq!(second.await.unwrap().unwrap(), 7);
+    assert_eq!(cx.entries().await, []);
+    cx.servers().end(Outage::Refusal).await;
+    cx.until_saved("k").await;
+    assert_eq!(replay(cx.other.lock("k").wait(LONG)).await.unwrap(), 7);
+}
+
+/// Here the leases end on the holder's own clock, too.
+async fn result_outlasts_the_ttl(cx: &Context) {
+    let locks = cx.impatient().await;
+    let lock = |key| locks.lock(key).ttl(SHORT_TTL).wait(LONG);
+    let plain = Call::idempotent(lock("plain")).await;
+    let nested = Call::of(|work| lock("nested").run(pay(locks.lock("nested"), work)).boxed()).await;
+    cx.servers().begin(Outage::Silence).await;
+    assert_eq!(plain.finish().await.unwrap(), 7);
+    lost(nested.finish().await);
+    until("the locks to expire", async || cx.entries().await.is_empty()).await;
+    cx.servers().end(Outage::Silence).await;
+    for key in ["plain", "nested"] {
+        cx.until_saved(key).await;
+        assert_eq!(replay(cx.other.lock(key).wait(LONG)).await.unwrap(), 7);
+    }
+}
+
+/// The release fails only after the lease has ended, as in a paused process. Others may have done the work meanwhile.
+async fn paused_process_does_not_return_its_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let call = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
+    spy.inject(Fault::HoldRequests);
+    call.body.finish();
+    until("the release", async || spy.requests().contains(&"release")).await;
+    cx.until_holders("k", 0).await;
+    spy.inject(Fault::DropRequests);
+    assert_eq!(lost(call.ended().await), LostReason::Expired);
+    spy.heal();
+    cx.until_saved("k").await;
+    assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 7);
+}
+
+async fn lock_and_shutdown_wait_for_the_save(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let call = Call::idempotent(locks.lock("k")).await;
+    let expiring = Call::of(|work| locks.lock("expiring").idempotent(Duration::from_secs(1)).run(work).boxed()).await;
+    spy.inject(Fault::DropRequests);
+    assert_eq!([call.finish().await.unwrap(), expiring.finish().await.unwrap()], [7, 7]);
+    let mut shutdown = locks.shutdown(LONG).boxed();
+    // This outlasts the second result, and the two seconds that a shutdown waits for a plain release.
+    poll_until(&mut shutdown, sleep(Duration::from_millis(2_500))).await;
+    assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
+    spy.heal();
+    shutdown.await;
+    assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 7);
+    cx.until_holders("expiring", 0).await;
+}
+
+async fn lost_answer_keeps_the_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let call = Call::idempotent(locks.lock("k")).await;
+    spy.inject(Fault::DropNextAnswer);
+    assert_eq!(call.finish().await.unwrap(), 7);
+    assert_eq!(replay(locks.lock("k")).await.unwrap(), 7);
+}
+
+async fn cancel_during_the_save_keeps_the_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let cancel = async |key, fault| {
+        let (done, is_done) = oneshot::channel();
+        let work = async {
+            spy.inject(fault);
+            done.send(()).unwrap();
+            Ok(7)
+        };
+        poll_until(pay(locks.lock(key), work.boxed()), is_done).await;
+        spy.heal();
+    };
+    cancel("plain", Fault::HoldRequests).await;
+    under(locks.lock("nested"), cancel("nested", Fault::DropRequests)).await;
+    for key in ["plain", "nested"] {
+        assert_eq!(replay(cx.other.lock(key).wait(LONG)).await.unwrap(), 7);
+    }
+}

@@ -1,0 +1,161 @@
+//! The order of waiters.
+
+use distlock::LockGuard;
+use tokio::task::JoinHandle;
+
+use super::*;
+
+tests![
+    fifo(Queue),
+    fifo_across_modes(Queue, Shared),
+    fifo_for_permits(Queue, Shared),
+    local_fifo,
+    long_hold_is_not_handed_over,
+    local_fifo_across_modes(Queue, Shared),
+    local_readers_enter_together(Queue, Shared),
+    release_fills_all_permits(Queue, Shared),
+    readers_join_when_writer_leaves(Queue, Shared),
+    timeout_leaves_the_queue(Queue),
+    shutdown_leaves_the_queue(Queue),
+    local_waiter_inherits_the_position(Queue)
+];
+
+/// Asserts that waiters get the lock in their order, in groups of these sizes.
+async fn assert_served(mut waiters: Vec<JoinHandle<LockGuard>>, groups: &[usize]) {
+    for (group, size) in groups.iter().enumerate() {
+        let served = || waiters.iter().map(JoinHandle::is_finished).collect::<Vec<_>>();
+        until("the next group", async || !served()[..*size].contains(&false) || served()[*size..].contains(&true))
+            .await;
+        assert!(!served()[*size..].contains(&true), "group {group} was overtaken: {:?}", served());
+        for waiter in waiters.drain(..*size) {
+            waiter.await.unwrap().release().await.unwrap();
+        }
+    }
+}
+
+/// Queues a waiter for each mode, each from another lock manager.
+async fn enqueue(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGuard>> {
+    let mut waiters = Vec::new();
+    for (mode, locks) in modes.iter().zip(join_all(modes.iter().map(|_| cx.manager())).await) {
+        waiters.push(waiter(mode.of(locks.lock("k"))).await);
+        cx.until_waiters("k", waiters.len()).await;
+    }
+    waiters
+}
+
+async fn enqueue_locally(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGuard>> {
+    let mut waiters = Vec::new();
+    for mode in modes {
+        waiters.push(waiter(mode.of(cx.locks.lock("k"))).await);
+    }
+    waiters
+}
+
+async fn fifo(cx: &Context) {
+    let (holder, waiters) = (hold(cx.other.lock("k")).await, enqueue(cx, &[Plain; 5]).await);
+    drop(holder);
+    assert_served(waiters, &[1; 5]).await;
+}
+
+async fn fifo_across_modes(cx: &Context) {
+    let holder = hold(cx.other.lock("k")).await;
+    let waiters = enqueue(cx, &[Read, Write, Read, Read, Plain, Permits(2), Permits(2), Read, Write]).await;
+    drop(holder);
+    assert_served(waiters, &[1, 1, 2, 1, 2, 1, 1]).await;
+}
+
+async fn fifo_for_permits(cx: &Context) {
+    let permit = || cx.other.lock("k").permits(2);
+    let (_kept, holder) = (hold(permit()).await, hold(permit()).await);
+    let waiters = enqueue(cx, &[Permits(2); 4]).await;
+    holder.release().await.unwrap();
+    refused(permit()).await;
+    assert_served(waiters, &[1; 4]).await;
+}
+
+async fn local_fifo(cx: &Context) {
+    let (holder, waiters) = (hold(cx.other.lock("k")).await, enqueue_locally(cx, &[Plain; 40]).await);
+    // The store sees one waiter for all.
+    cx.until_waiters("k", usize::from(cx.has(Capability::Queue))).await;
+    drop(holder);
+    assert_served(waiters, &[1; 40]).await;
+}
+
+async fn long_hold_is_not_handed_over(cx: &Context) {
+    let (first, next) = (hold(cx.locks.lock("k").wait(LONG)).await, waiter(cx.locks.lock("k")).await);
+    let token = first.lease().token().to_owned();
+    // A process hands a lock over for 250 ms. Then other processes get their turn.
+    sleep(Duration::from_millis(300)).await;
+    drop(first);
+    assert_ne!(next.await.unwrap().lease().token(), token);
+}
+
+async fn local_fifo_across_modes(cx: &Context) {
+    let holder = hold(cx.other.lock("k")).await;
+    let waiters = enqueue_locally(cx, &[Read, Write, Read, Permits(1), Plain, Permits(1)]).await;
+    until("a queue", async || cx.count("k", Entry::Waiter).await > 0).await;
+    drop(holder);
+    assert_served(waiters, &[1; 6]).await;
+}
+
+async fn local_readers_enter_together(cx: &Context) {
+    let (holder, readers) = (hold(cx.other.lock("k")).await, enqueue_locally(cx, &[Read; 5]).await);
+    cx.until_waiters("k", 5).await;
+    let writer = waiter(cx.other.lock("k")).await;
+    cx.until_waiters("k", 6).await;
+    drop(holder);
+    let readers: Vec<_> = join_all(readers).await.into_iter().map(Result::unwrap).collect();
+    let late = waiter(Read.of(cx.locks.lock("k"))).await;
+    cx.until_waiters("k", 2).await;
+    assert_eq!(refused(Read.of(cx.locks.lock("k"))).await, "other, which waits for it");
+    drop(readers);
+    assert_served(vec![writer, late], &[1, 1]).await;
+}
+
+async fn release_fills_all_permits(cx: &Context) {
+    let (holder, together) = (hold(cx.other.lock("k")).await, Barrier::new(3));
+    let work = async || {
+        together.wait().await;
+        assert_eq!(cx.holders("k").await, 3);
+        together.wait().await;
+    };
+    let calls =
+        [&cx.locks, &cx.other].repeat(3).into_iter().map(|locks| under(locks.lock("k").permits(3).wait(LONG), work()));
+    let release = until("a queue", async || cx.count("k", Entry::Waiter).await > 0).map(|()| drop(holder));
+    tokio::join!(join_all(calls), release);
+}
+
+async fn readers_join_when_writer_leaves(cx: &Context) {
+    let reader = hold(Read.of(cx.other.lock("k"))).await;
+    let mut waiters = enqueue(cx, &[Write, Read]).await;
+    waiters.remove(0).abort();
+    assert_served(waiters, &[1]).await;
+    drop(hold(Read.of(cx.locks.lock("k"))).await);
+    reader.release().await.unwrap();
+}
+
+async fn timeout_leaves_the_queue(cx: &Context) {
+    let _holder = hold(cx.other.lock("k")).await;
+    exclusion::times_out(|| cx.locks.lock("k"), "other").await;
+    cx.locks.shutdown(LONG).await;
+    assert_eq!(cx.count("k", Entry::Waiter).await, 0);
+}
+
+async fn shutdown_leaves_the_queue(cx: &Context) {
+    let _holder = hold(cx.other.lock("k")).await;
+    let waiters = join_all((0..3).map(|_| cx.locks.lock("k").wait(TTL).acquire()));
+    let (outcomes, ()) = tokio::join!(waiters, cx.until_waiters("k", 1).then(|()| cx.locks.shutdown(LONG)));
+    assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(LockError::ShuttingDown))), "{outcomes:?}");
+    assert_eq!(cx.count("k", Entry::Waiter).await, 0);
+}
+
+async fn local_waiter_inherits_the_position(cx: &Context) {
+    let holder = hold(cx.other.lock("k")).await;
+    let first = tokio::spawn(refused(cx.locks.lock("k").wait(SHORT_TTL / 2)));
+    cx.until_waiters("k", 1).await;
+    let waiters = vec![waiter(cx.locks.lock("k")).await, waiter(cx.other.lock("k")).await];
+    cx.until_waiters("k", 2).await;
+    first.await.unwrap();
+    drop(holder);
+    assert_served(waiters, &[1, 1]).await;
+}

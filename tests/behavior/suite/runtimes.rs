@@ -1,0 +1,97 @@
+//! Runtimes of the application that end, are blocked, or have several threads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::runtime::Builder;
+
+use super::*;
+
+tests![
+    lease_outlives_ended_and_blocked_runtimes,
+    guard_is_dropped_without_a_runtime,
+    ended_runtime_releases_its_locks,
+    manager_outlives_its_runtime,
+    threads_do_not_own_locks,
+    blocked_waiter_is_overtaken(Queue)
+];
+
+/// Runs work on a new runtime, which ends with it.
+async fn on_new_runtime<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    let run = || Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(work);
+    tokio::task::spawn_blocking(run).await.unwrap()
+}
+
+async fn lease_outlives_ended_and_blocked_runtimes(cx: &Context) {
+    let guard = on_new_runtime(hold(cx.locks.lock("ended").ttl(SHORT_TTL))).await;
+    // This blocks the only thread of the test's runtime for longer than both leases.
+    under(cx.locks.lock("blocked").ttl(SHORT_TTL), async { std::thread::sleep(SHORT_TTL) }).await;
+    assert!(guard.lease().is_held());
+    assert_eq!([cx.holders("ended").await, cx.holders("blocked").await], [1, 0]);
+}
+
+async fn guard_is_dropped_without_a_runtime(cx: &Context) {
+    for mode in cx.modes() {
+        let guard = on_new_runtime(hold(mode.of(cx.locks.lock("k")).wait(LONG))).await;
+        std::thread::spawn(|| drop(guard)).join().unwrap();
+    }
+}
+
+async fn ended_runtime_releases_its_locks(cx: &Context) {
+    let calls: Vec<_> = (0..5).map(|key| Call::start(cx.locks.lock(key.to_string()))).collect();
+    on_new_runtime(join_all(calls)).await;
+    drop(hold(cx.locks.lock("1").wait(LONG)).await);
+}
+
+async fn manager_outlives_its_runtime(cx: &Context) {
+    let locks = on_new_runtime(cx.builder().build()).await.unwrap();
+    let cycle = |key: String| {
+        let (first, second) = (locks.lock(&key), locks.lock(&key));
+        async move {
+            let guard = hold(first).await;
+            refused(second).await;
+            guard.release().await.unwrap();
+        }
+    };
+    for round in 0..2 {
+        let [one, other, here] = ["a", "b", "c"].map(|key| cycle(format!("{key}{round}")));
+        tokio::join!(on_new_runtime(one), on_new_runtime(other), here);
+    }
+}
+
+async fn threads_do_not_own_locks(cx: &Context) {
+    #[distributed_lock(key = "k", global, retry = 4294967295, backoff = "5ms..20ms")]
+    async fn work(is_inside: Arc<AtomicBool>, nested: LockRequest) -> Outcome {
+        assert!(!is_inside.swap(true, Ordering::SeqCst), "two bodies at once");
+        for _ in 0..100 {
+            yield_now().await;
+        }
+        is_inside.store(false, Ordering::SeqCst);
+        nested.run(returns(1)).await
+    }
+    let is_inside = Arc::new(AtomicBool::new(false));
+    let calls: Vec<_> = (0..8).map(|_| cx.locks.scope(work(is_inside.clone(), cx.locks.lock("k"))).boxed()).collect();
+    let tasks: Vec<_> =
+        calls.into_iter().map(|call| async { tokio::spawn(call).await.unwrap().unwrap() }.boxed()).collect();
+    on_new_runtime(join_all(tasks)).await;
+}
+
+async fn blocked_waiter_is_overtaken(cx: &Context) {
+    let ((locks, spy), holder) = (cx.spied().await, hold(cx.other.lock("k")).await);
+    let ((blocks, is_blocked), (unblock, unblocked)) = (oneshot::channel(), std::sync::mpsc::channel());
+    let mut call = locks.lock("k").wait(LONG).run(returns(1)).boxed();
+    let stuck = tokio::task::spawn_blocking(move || {
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            poll_until(&mut call, spy.until_queued("k")).await;
+            blocks.send(()).unwrap();
+            unblocked.recv().unwrap();
+            call.await
+        })
+    });
+    is_blocked.await.unwrap();
+    let next = waiter(locks.lock("k")).await;
+    drop(holder);
+    drop(next.await.unwrap());
+    unblock.send(()).unwrap();
+    stuck.await.unwrap().unwrap();
+}

@@ -1,0 +1,95 @@
+//! The contract of the trait `Store`, and requests that never reach it.
+
+use distlock::store::Lock;
+
+use super::*;
+
+tests![conformance, capabilities, invalid_keys_send_nothing, invalid_options_send_nothing, panic_in_key_sends_nothing];
+
+async fn conformance(cx: &Context) {
+    distlock::conformance::check(cx.locks.store()).await;
+    for (key, entry) in cx.entries().await {
+        assert_ne!(entry, Entry::Result, "{key}");
+        // Unlike a lock manager, the rules don't repeat a release that the store reports as unsettled.
+        if entry == Entry::Minority {
+            cx.expire(&key).await;
+        }
+    }
+}
+
+/// A wrong declaration would skip tests silently.
+async fn capabilities(cx: &Context) {
+    for wait in [false, true] {
+        let lock = |key| if wait { cx.locks.lock_all([key, "second"]).wait(LONG) } else { cx.locks.lock(key) };
+        let outcomes = [
+            (Capability::Shared, "mode", Read.of(lock("a")).run(returns(1)).await),
+            (Capability::Shared, "permits", lock("b").permits(2).run(returns(1)).await),
+            (Capability::Fencing, "fencing_token", lock("c").fencing_token(true).run(returns(1)).await),
+            (Capability::Results, "idempotent", pay(cx.locks.lock("d"), returns(1)).await),
+        ];
+        for (capability, name, outcome) in outcomes {
+            let is_refused = matches!(outcome, Err(LockError::InvalidOption { option, .. }) if option == name);
+            assert!(if cx.has(capability) { outcome.is_ok() } else { is_refused }, "{capability:?}: {outcome:?}");
+        }
+    }
+    assert_eq!(cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some(), cx.has(Capability::Queue));
+    assert_eq!(cx.has(Capability::Shared) && reserves(cx).await, cx.has(Capability::Reservations));
+    assert_eq!(cx.fixture.servers().is_some(), cx.has(Capability::Servers));
+}
+
+/// A reservation has no owner. A position in the queue has one.
+async fn reserves(cx: &Context) -> bool {
+    let reader = || Read.of(cx.other.lock("k"));
+    let (_holder, mut outcome) = (hold(reader()).await, Ok(0));
+    let is_refused = async || {
+        outcome = reader().run(returns(1)).await;
+        outcome.is_err()
+    };
+    poll_until(cx.locks.lock("k").retry(u32::MAX).acquire(), until("a refusal", is_refused)).await;
+    outcome.unwrap_err().to_string().contains(fairness::RESERVED)
+}
+
+async fn invalid_keys_send_nothing(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    for key in [String::new(), "k".repeat(1_025)] {
+        assert!(locks.lock(key).acquire().await.unwrap_err().is_invalid_key());
+    }
+    let error = locks.lock_all([""; 0]).acquire().await.unwrap_err();
+    assert!(error.is_invalid_key() && error.to_string().contains("no keys"), "{error}");
+    assert_eq!(spy.requests(), [""; 0]);
+    locks.lock("k".repeat(1_024)).run(returns(1)).await.unwrap();
+}
+
+async fn invalid_options_send_nothing(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let lock = || locks.lock("k");
+    let requests = [
+        (lock().permits(0), "permits"),
+        (lock().permits(10_001), "permits"),
+        (lock().permits(u32::MAX), "permits"),
+        (Read.of(lock().permits(2)), "permits"),
+        (lock().mode(distlock::Mode::Exclusive).permits(2), "permits"),
+        (lock().permits(2).fencing_token(true), "fencing_token"),
+        (lock().permits(1).fencing_token(true), "fencing_token"),
+        (Read.of(lock()).fencing_token(true), "fencing_token"),
+    ];
+    for (request, name) in requests {
+        let outcome = request.acquire().await;
+        assert!(
+            matches!(outcome, Err(LockError::InvalidOption { option, .. }) if option == name),
+            "{name}: {outcome:?}"
+        );
+    }
+    assert_eq!(spy.requests(), [""; 0]);
+}
+
+async fn panic_in_key_sends_nothing(cx: &Context) {
+    #[distributed_lock(key = key())]
+    async fn locked(key: fn() -> u32) -> Outcome {
+        Ok(1)
+    }
+    let (locks, spy) = cx.spied().await;
+    let call = tokio::spawn(locks.scope(locked(|| std::panic::resume_unwind(Box::new("in the key")))));
+    assert_eq!(call.await.unwrap_err().into_panic().downcast_ref(), Some(&"in the key"));
+    assert_eq!(spy.requests(), [""; 0]);
+}
