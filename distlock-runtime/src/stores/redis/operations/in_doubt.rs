@@ -61,7 +61,7 @@ impl InDoubt {
         // `release` would find nothing, and the holder would get an error although it never lost its lock.
         let mut held = release.await?.held;
         let (connections, explains) = self.0.change(lock, |note| {
-            note.as_ref().map_or((Vec::new(), Explains::Nothing), |note| (note.connections(), note.explains()))
+            note.as_ref().map_or((Vec::new(), Explains::Nothing), |note| (note.connections(), note.explains(lock)))
         });
         // If it is known what the lock came from, nobody has to wait for an old connection.
         if !held || explains == Explains::Nothing {
@@ -158,10 +158,11 @@ impl Note {
         }
     }
 
-    fn explains(&self) -> Explains {
+    fn explains(&self, lock: &Lock<'_>) -> Explains {
         match self.requests.as_slice() {
             _ if self.granted => Explains::Grant,
-            [_] => Explains::OnlyRequest,
+            // A waiter may have been handed the lock, while its request is still in flight.
+            [_] if !lock.waits => Explains::OnlyRequest,
             _ => Explains::Nothing,
         }
     }

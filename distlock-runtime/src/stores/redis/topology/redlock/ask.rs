@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::node::Node;
-use super::placement::Attempt;
+use super::placement::{Attempt, Probe};
 use super::request::{Request, by_lock, locks_of, timeout_of};
 use super::round::Ready;
 use crate::FencingToken;
@@ -39,6 +39,7 @@ pub(super) async fn acquire(
         return Err(StoreError::transient("the attempt was over before there was a connection"));
     }
     let is_first = !earlier.iter().any(|attempt| attempt.may_stand(place));
+    let probes: Vec<_> = earlier.iter().map(|attempt| attempt.probe(place)).collect();
     let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
     let mut answer = node.server.ask(&locks, if is_first { Ask::First } else { Ask::Again }, &mut None).await;
     if answer.as_ref().is_err_and(StoreError::is_interrupted) && may_repeat(place, &node, &requests).await {
@@ -47,7 +48,7 @@ pub(super) async fn acquire(
     question.answered(&answer);
     requests.iter().for_each(|request| was_asked(&request.attempt, place, &answer));
     if let Ok(Reply::Granted(_)) = answer {
-        earlier.iter().for_each(|attempt| attempt.is_absent(place));
+        probes.into_iter().for_each(Probe::found_nothing);
     }
     answer
 }
@@ -119,16 +120,16 @@ pub(super) async fn release(
     locks: usize,
 ) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
-    let stands: Vec<bool> = requests.iter().map(|request| request.attempt.may_stand(place)).collect();
+    let probes: Vec<_> = requests.iter().map(|Request { attempt, .. }| attempt.may_stand(place).then(|| attempt.probe(place))).collect();
     let standing: Vec<_> =
-        requests.iter().zip(&stands).filter(|(_, stands)| **stands).map(|(one, _)| one.lock()).collect();
+        requests.iter().zip(&probes).filter(|(_, probe)| probe.is_some()).map(|(one, _)| one.lock()).collect();
     let mut answers = node.server.run_all(|_| &FREE, &standing).await.into_iter();
-    let answers = requests.iter().zip(stands).map(|(request, stands)| {
-        let Some(answer) = stands.then(|| answers.next()).flatten() else { return Ok(false) };
+    let answers = requests.iter().zip(probes).map(|(request, probe)| {
+        let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else { return Ok(false) };
         question.answered(&answer);
         match &answer {
             Ok(1) => request.attempt.free(place),
-            Ok(_) => request.attempt.is_absent(place),
+            Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
         answer.map(|freed| freed == 1)
@@ -144,11 +145,12 @@ pub(super) async fn renew(
     locks: usize,
 ) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
+    let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(place)).collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
-    let answers = answers.into_iter().zip(requests.iter()).map(|(answer, request)| {
+    let answers = answers.into_iter().zip(probes).map(|(answer, probe)| {
         question.answered(&answer);
         if let Ok(Renewed::Lost) = answer {
-            request.attempt.is_absent(place);
+            probe.found_nothing();
         }
         answer.map(|renewed| renewed == Renewed::Extended)
     });

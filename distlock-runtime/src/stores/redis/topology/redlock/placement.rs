@@ -36,10 +36,20 @@ pub(super) struct Attempt {
     awaited: AtomicU64,
     /// Where two requests were sent, because the connection of the first was closed. One of them had no answer.
     doubtful: AtomicU64,
+    /// How many requests to set the value were sent.
+    sets: AtomicU64,
     /// Whether nobody may set the value any more.
     closed: AtomicBool,
     /// Whether the attempt has brought the lock.
     granted: AtomicBool,
+}
+
+/// A request that looks for a value. It may overtake any request to set the value that is in flight at the same time.
+pub(super) struct Probe<'a> {
+    attempt: &'a Attempt,
+    server: usize,
+    /// The attempt's count when the probe began, unless a request was in flight then.
+    sets: Option<u64>,
 }
 
 impl Placements {
@@ -114,7 +124,7 @@ impl Attempt {
     fn new(token: String) -> Attempt {
         let none = || AtomicU64::new(0);
         let (stands, awaited, doubtful) = (none(), none(), none());
-        Attempt { token, stands, awaited, doubtful, closed: AtomicBool::new(false), granted: AtomicBool::new(false) }
+        Attempt { token, stands, awaited, doubtful, sets: none(), closed: AtomicBool::new(false), granted: AtomicBool::new(false) }
     }
 
     /// Notes that a request to set the value is about to be sent. Not if the value is being taken back: whoever does that closes the attempt
@@ -123,6 +133,7 @@ impl Attempt {
     pub(super) fn asks(&self, server: usize) -> bool {
         self.awaited.fetch_or(bit(server), Ordering::SeqCst);
         self.stands.fetch_or(bit(server), Ordering::SeqCst);
+        self.sets.fetch_add(1, Ordering::SeqCst);
         let open = !self.closed.load(Ordering::SeqCst);
         if !open {
             self.free(server);
@@ -166,11 +177,11 @@ impl Attempt {
         }
     }
 
-    /// The value doesn't stand on the server now.
-    pub(super) fn is_absent(&self, server: usize) {
-        if self.awaited.load(Ordering::SeqCst) & bit(server) == 0 {
-            self.free(server);
-        }
+    /// Call this before sending a request that may find the value absent.
+    pub(super) fn probe(&self, server: usize) -> Probe<'_> {
+        let sets = self.sets.load(Ordering::SeqCst);
+        let is_awaited = self.awaited.load(Ordering::SeqCst) & bit(server) != 0;
+        Probe { attempt: self, server, sets: (!is_awaited).then_some(sets) }
     }
 
     pub(super) fn may_stand(&self, server: usize) -> bool {
@@ -185,6 +196,14 @@ impl Attempt {
 
     fn is_free(&self) -> bool {
         self.stands.load(Ordering::SeqCst) == 0
+    }
+}
+
+impl Probe<'_> {
+    pub(super) fn found_nothing(self) {
+        if self.sets == Some(self.attempt.sets.load(Ordering::SeqCst)) {
+            self.attempt.free(self.server);
+        }
     }
 }
 
@@ -215,11 +234,23 @@ mod tests {
         attempt.close();
         assert!(!attempt.asks(1) && !attempt.asks_again(0));
         assert!(attempt.may_stand(0) && !attempt.may_stand(1));
-        attempt.is_absent(0);
+        attempt.probe(0).found_nothing();
         assert!(attempt.may_stand(0), "its request may still come");
         attempt.was_set(0);
-        attempt.is_absent(0);
+        attempt.probe(0).found_nothing();
         assert!(attempt.is_free());
+    }
+
+    #[test]
+    fn a_probe_may_overtake_a_concurrent_set() {
+        let attempt = Attempt::new(String::new());
+        let earlier = attempt.probe(0);
+        assert!(attempt.asks(0));
+        let later = attempt.probe(0);
+        attempt.was_set(0);
+        earlier.found_nothing();
+        later.found_nothing();
+        assert!(attempt.may_stand(0));
     }
 
     #[test]
@@ -228,7 +259,7 @@ mod tests {
         assert!(attempt.asks(3) && attempt.asks_again(3));
         attempt.was_set(3);
         attempt.free(3);
-        attempt.is_absent(3);
+        attempt.probe(3).found_nothing();
         assert!(attempt.may_stand(3), "one of them was freed, and the other may come");
         attempt.free(3);
         assert!(attempt.is_free());
