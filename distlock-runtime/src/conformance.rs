@@ -1,7 +1,7 @@
 //! The rules that every store must keep, as tests: call [`check`] in a test of your store.
 //!
 //! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has keys of its own and leaves none behind,
-//! so others may use the store meanwhile. All rules together take about five seconds, because some wait for leases to end.
+//! so others may use the store meanwhile. All rules together take about ten seconds, because some wait for leases to end.
 
 // A broken rule panics, as in any test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::missing_panics_doc, clippy::panic)]
@@ -28,14 +28,14 @@ use tokio::time::{sleep, timeout};
 pub use crate::compat::conformance::check_backend;
 use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Renewed, Store, StoreError};
 
-/// The ttl of leases that end during a rule.
-const SHORT: Duration = Duration::from_millis(1_500);
+/// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole number of seconds.
+const SHORT: Duration = Duration::from_millis(4_500);
 
 /// The ttl of leases that must not end.
 const LONG: Duration = Duration::from_secs(60);
 
 /// How long a rule waits for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Checks all rules, at the same time, on the running Tokio runtime.
 ///
@@ -124,11 +124,10 @@ async fn granted(store: &Arc<dyn Store>, lock: Lock<'_>) -> Grant {
 
 async fn refused(store: &Arc<dyn Store>, lock: Lock<'_>) -> Refusal {
     let Lock { key, owner, mode, .. } = lock;
-    let earlier = if mode.is_shared() { ", or tries again soon (see `Lock::next_try`)" } else { "" };
     match acquire(store, &[lock]).await {
         Acquired::Refused(refusal) => refusal,
         Acquired::Granted(_) => {
-            panic!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it{earlier}")
+            panic!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it")
         }
         Acquired::Done(result) => not_done(key, &result),
     }

@@ -78,7 +78,7 @@ async fn a_lock_with_our_token_is_ours(store: Arc<dyn Store>) {
     let anna = lock(key, "anna");
     granted(&store, Lock { ttl: SHORT, ..anna }).await;
     granted(&store, anna).await;
-    sleep(SHORT * 2).await;
+    sleep(SHORT * 4 / 3).await;
     refused(&store, lock(key, "ben")).await;
     released(&store, anna).await;
     free(&store, key).await;

@@ -40,7 +40,13 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
 }
 
 async fn manager(store: Arc<dyn Store>) -> LockManager {
-    LockManager::builder().store(store).owner(OWNER).build().await.expect("a lock manager can use the store")
+    LockManager::builder()
+        .store(store)
+        .owner(OWNER)
+        .command_timeout(SHORT)
+        .build()
+        .await
+        .expect("a lock manager can use the store")
 }
 
 async fn acquired(request: LockRequest) -> LockGuard {
@@ -96,8 +102,8 @@ async fn a_lock_is_renewed_while_it_is_held(store: Arc<dyn Store>) {
     for (mode, key) in modes.into_iter().take(count) {
         guards.push(acquired(locks.lock(key).mode(mode).ttl(SHORT)).await);
     }
-    // Three leases pass.
-    sleep(SHORT * 3).await;
+    // Only renewals keep the locks for so long.
+    sleep(SHORT * 2).await;
     for (guard, (_, key)) in guards.into_iter().zip(modes) {
         is_busy(locks.lock(key)).await;
         guard.lease().ensure_held().expect("the lease is renewed");

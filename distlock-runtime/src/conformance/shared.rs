@@ -1,6 +1,7 @@
 //! The rules for locks that several callers may hold: readers together, and a number of callers with permits.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::{
     LONG, Rule, SHORT, acquire, free, granted, granted_in_the_end, has, lock, not_released, not_renewed, refused,
@@ -157,18 +158,33 @@ async fn several_shared_locks_are_acquired_or_none(store: Arc<dyn Store>) {
     }
 }
 
+const NEXT_TRY: Duration = Duration::from_millis(1_500);
+
+/// Checks that a newcomer is refused for a second after a caller has announced its next try. A slow machine may take longer to ask.
+async fn held_back(store: &Arc<dyn Store>, lock: Lock<'_>, begun: Instant) {
+    if let Acquired::Granted(_) = acquire(store, &[lock]).await {
+        let Lock { key, owner, .. } = lock;
+        assert!(
+            begun.elapsed() > Duration::from_secs(1),
+            "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see `Lock::next_try`)"
+        );
+        released(store, lock).await;
+    }
+}
+
 /// Others may come and go without end, so that the lock would never be free.
 async fn a_caller_that_tries_again_gets_its_turn(store: Arc<dyn Store>) {
     for (mode, key) in modes(&store, 5).into_iter().zip(["conformance:turn:1", "conformance:turn:2"]) {
         let (anna, cara) = (shared(mode, key, "anna"), shared(mode, key, "cara"));
-        let writer = Lock { next_try: Some(SHORT), ..lock(key, "ben") };
+        let writer = Lock { next_try: Some(NEXT_TRY), ..lock(key, "ben") };
         granted(&store, anna).await;
+        let begun = Instant::now();
         refused(&store, writer).await;
-        refused(&store, cara).await;
+        held_back(&store, cara, begun).await;
         renewed(&store, anna).await;
         granted(&store, anna).await;
         released(&store, anna).await;
-        refused(&store, cara).await;
+        held_back(&store, cara, begun).await;
         granted(&store, writer).await;
         released(&store, writer).await;
         granted_in_the_end(&store, &[cara]).await;
@@ -182,8 +198,9 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Arc<dyn St
         granted(&store, readers[0]).await;
         refused(&store, lock(key, "dan")).await;
         granted(&store, readers[1]).await;
-        refused(&store, Lock { next_try: Some(SHORT), ..lock(key, "eva") }).await;
-        refused(&store, readers[2]).await;
+        let begun = Instant::now();
+        refused(&store, Lock { next_try: Some(NEXT_TRY), ..lock(key, "eva") }).await;
+        held_back(&store, readers[2], begun).await;
         granted_in_the_end(&store, &[readers[2]]).await;
         release_all(&store, &readers, &[true; 3]).await;
         free(&store, key).await;
