@@ -1,9 +1,11 @@
 //! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s and the command timeout 1 s.
 
 mod acquiring;
+mod faulty_stores;
 mod hand_over;
 mod leases;
 mod shutdown;
+mod waiting;
 
 use std::future::pending;
 use std::time::Duration;

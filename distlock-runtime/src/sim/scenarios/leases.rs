@@ -1,5 +1,8 @@
 //! Renewal, loss and release.
 
+use std::sync::Arc;
+use std::task::{Context, Wake};
+
 use tokio::time::sleep;
 
 use super::*;
@@ -81,4 +84,50 @@ fn a_silent_release_ends_with_its_timeout_or_within_the_lease() {
             assert_eq!(age(), returned);
         });
     }
+}
+
+#[test]
+fn a_paused_process_takes_no_step_after_its_lease() {
+    scenario(async |locks, _| {
+        let call = locks.lock("k").run(async {
+            here().freeze(LEASE);
+            tokio::task::yield_now().await;
+            panic!("a step without the lock")
+        });
+        assert_eq!(loss(call).await, (LostReason::Expired, LEASE));
+    });
+}
+
+#[test]
+fn a_grant_that_is_read_after_its_lease_is_refused() {
+    scenario(async |locks, store| {
+        store.delay(ms(10));
+        let (outcome, ()) = tokio::join!(locks.lock("k").acquire(), async { here().freeze(LEASE) });
+        assert!(matches!(outcome, Err(LockError::Store { .. })), "{outcome:?}");
+    });
+}
+
+/// Some releases meet a renewal in flight.
+#[test]
+fn a_release_during_a_renewal_is_no_loss() {
+    scenario(async |locks, store| {
+        store.delay(ms(900));
+        let calls = (10..20).map(|key| locks.lock(key.to_string()).run(work(ms(500 * key))));
+        futures_util::future::try_join_all(calls).await.unwrap();
+    });
+}
+
+#[test]
+fn a_panicking_waker_does_not_end_the_watchdog() {
+    struct Panics;
+    impl Wake for Panics {
+        fn wake(self: Arc<Self>) {
+            std::panic::resume_unwind(Box::new("on purpose"));
+        }
+    }
+    scenario(async |locks, _| {
+        let mut call = Box::pin(locks.lock("theirs").watchdog(false).run(hang()));
+        assert!(call.as_mut().poll(&mut Context::from_waker(&Arc::new(Panics).into())).is_pending());
+        locks.lock("ours").run(work(10 * LEASE)).await.unwrap();
+    });
 }

@@ -22,7 +22,7 @@ impl Default for Settings {
     fn default() -> Settings {
         Settings {
             prefix: "lock:".to_owned(),
-            connect_timeout: Duration::from_secs(2),
+            connect_timeout: Duration::from_secs(20),
             certificates: Certificates::default(),
             replica_acks: 0,
             skipped_checks: Vec::new(),

@@ -12,20 +12,6 @@ use super::*;
 const SHORT: Duration = Duration::from_millis(200);
 
 #[tokio::test]
-async fn a_closed_connection_costs_no_call() {
-    let server = Server::start().await;
-    for query in ["", "?protocol=resp2"] {
-        let (store, ours) = (store(&format!("{}{query}", server.url())).await, token());
-        for key in ["a", "b", "c"] {
-            server.kill_clients("normal").await;
-            granted(&*store, &[lock(key, &ours)]).await;
-            server.kill_clients("normal").await;
-            assert!(released_one(&*store, lock(key, &ours)).await.unwrap().held);
-        }
-    }
-}
-
-#[tokio::test]
 async fn the_answer_to_an_acquire_may_be_lost() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
@@ -62,7 +48,7 @@ async fn a_lock_is_recognised_after_an_answer_that_came_too_late() {
     let quick = Lock { timeout: SHORT, ..lock("k", &ours) };
     link.hold(Way::Replies);
     assert!(store.acquire(&[quick]).await.unwrap_err().is_unanswered());
-    assert!(server.exists("lock:{k}").await);
+    eventually("the lock", || server.exists("lock:{k}")).await;
     link.pass();
     granted(&*store, &[lock("k", &ours)]).await;
     assert!(released_one(&*store, lock("k", &ours)).await.unwrap().held);

@@ -120,7 +120,8 @@ pub(super) async fn release(
     locks: usize,
 ) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
-    let probes: Vec<_> = requests.iter().map(|Request { attempt, .. }| attempt.may_stand(place).then(|| attempt.probe(place))).collect();
+    let probes: Vec<_> =
+        requests.iter().map(|Request { attempt, .. }| attempt.may_stand(place).then(|| attempt.probe(place))).collect();
     let standing: Vec<_> =
         requests.iter().zip(&probes).filter(|(_, probe)| probe.is_some()).map(|(one, _)| one.lock()).collect();
     let mut answers = node.server.run_all(|_| &FREE, &standing).await.into_iter();

@@ -124,7 +124,15 @@ impl Attempt {
     fn new(token: String) -> Attempt {
         let none = || AtomicU64::new(0);
         let (stands, awaited, doubtful) = (none(), none(), none());
-        Attempt { token, stands, awaited, doubtful, sets: none(), closed: AtomicBool::new(false), granted: AtomicBool::new(false) }
+        Attempt {
+            token,
+            stands,
+            awaited,
+            doubtful,
+            sets: none(),
+            closed: AtomicBool::new(false),
+            granted: AtomicBool::new(false),
+        }
     }
 
     /// Notes that a request to set the value is about to be sent. Not if the value is being taken back: whoever does that closes the attempt

@@ -1,0 +1,151 @@
+//! Stores of other crates that are late, panic, or leave out answers.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use tokio::time::sleep;
+
+use super::*;
+use crate::MemoryStore;
+use crate::sim::here;
+use crate::store::{Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// Answers the first attempt of a call after its ttl.
+    LateGrant,
+    /// Panics in two of three batches.
+    Panics,
+    /// Leaves two of three batches without answers.
+    NoAnswers,
+    /// The process is paused between a renewal and its answer.
+    Paused,
+    /// Has no answer for the first lock of a batch, and has lost the others.
+    HalfLost,
+    SilentQueue,
+    /// Never says whether there is a result.
+    SilentResults,
+}
+
+#[derive(Debug)]
+struct Faulty {
+    memory: MemoryStore,
+    fault: Fault,
+    batches: AtomicUsize,
+}
+
+impl Faulty {
+    fn answers(&self) -> bool {
+        let is_spared = self.batches.fetch_add(1, Ordering::SeqCst) % 3 == 2;
+        if self.fault == Fault::Panics && !is_spared {
+            std::panic::resume_unwind(Box::new("on purpose"));
+        }
+        is_spared || self.fault != Fault::NoAnswers
+    }
+}
+
+impl Store for Faulty {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        self.memory.check(lock)
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move {
+            let answer = self.memory.acquire(locks).await;
+            if self.fault == Fault::LateGrant && !locks[0].asked_before {
+                sleep(locks[0].ttl * 2).await;
+            }
+            answer
+        })
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        if self.fault == Fault::SilentQueue { Some(Box::pin(pending())) } else { self.memory.wait(lock, report) }
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        if self.fault == Fault::SilentResults { Box::pin(pending()) } else { self.memory.result(lock) }
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            if self.fault == Fault::HalfLost {
+                answer(0, Err(StoreError::unanswered("on purpose")));
+                (1..locks.len()).for_each(|index| answer(index, Ok(Renewed::Lost)));
+            } else if self.fault == Fault::Paused {
+                here().freeze(locks[0].ttl);
+                tokio::task::yield_now().await;
+                answer(0, Ok(Renewed::Extended));
+            } else if self.answers() {
+                self.memory.renew(locks, answer).await;
+            }
+        })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            if self.answers() {
+                self.memory.release(locks, answer).await;
+            }
+        })
+    }
+}
+
+fn with(fault: Fault, script: impl AsyncFn(LockManager)) {
+    scenario(async |_, _| {
+        let store = Faulty { memory: MemoryStore::new(), fault, batches: AtomicUsize::new(0) };
+        script(LockManager::builder().store(store).build().await.unwrap()).await;
+    });
+}
+
+#[test]
+fn a_late_grant_is_a_failed_attempt() {
+    with(Fault::LateGrant, async |locks| {
+        assert!(matches!(locks.lock("a").run(hang()).await, Err(LockError::Store { .. })));
+        assert!(locks.lock("b").retry(1).acquire().await.unwrap().lease().is_held());
+    });
+}
+
+#[test]
+fn a_panic_or_a_missing_answer_costs_one_attempt() {
+    for fault in [Fault::Panics, Fault::NoAnswers] {
+        with(fault, async |locks| {
+            let guard = locks.lock("k").acquire().await.unwrap();
+            sleep(ms(100_000)).await;
+            assert!(guard.lease().is_held());
+            drop(guard);
+            drop(locks.lock("k").wait(ms(5_000)).acquire().await.unwrap());
+        });
+    }
+}
+
+#[test]
+fn a_late_extension_ends_the_call() {
+    with(Fault::Paused, async |locks| assert_eq!(loss(locks.lock("k").run(hang())).await.0, LostReason::Expired));
+}
+
+#[test]
+fn one_lost_key_outweighs_a_missing_answer() {
+    with(Fault::HalfLost, async |locks| {
+        assert_eq!(loss(locks.lock_all(["a", "b"]).run(hang())).await.0, LostReason::Gone);
+    });
+}
+
+#[test]
+fn a_waiter_behind_a_silent_one_is_busy() {
+    with(Fault::SilentQueue, async |locks| {
+        let _held = locks.lock("k").acquire().await.unwrap();
+        let (_, second) =
+            tokio::join!(locks.lock("k").wait(ms(900)).acquire(), locks.lock("k").wait(ms(100)).acquire());
+        assert!(second.unwrap_err().is_busy());
+    });
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn a_silent_result_poll_delays_no_waiter() {
+    with(Fault::SilentResults, async |locks| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        tokio::try_join!(request().run(work(ms(200))), request().idempotent(ms(60_000)).run(work(ms(0)))).unwrap();
+        assert_eq!(age(), ms(200));
+    });
+}

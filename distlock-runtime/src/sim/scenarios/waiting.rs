@@ -1,0 +1,68 @@
+//! What waiters are told, and who may delay them.
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::Mode;
+
+#[test]
+fn an_outage_ends_all_local_waits_on_time_with_its_error() {
+    for fault in [TestStore::fail, TestStore::drop_replies] {
+        scenario(async |locks, store| {
+            fault(&store, u32::MAX);
+            let fails = async |wait| {
+                (matches!(locks.lock("k").wait(wait).acquire().await, Err(LockError::Store { .. })), age())
+            };
+            assert_eq!(tokio::join!(fails(ms(3_300)), fails(ms(2_300))), ((true, ms(3_300)), (true, ms(2_300))));
+        });
+    }
+}
+
+/// Each reaches the front of the local queue with too little time for a request.
+#[test]
+fn a_request_that_the_deadline_cuts_short_is_no_outage() {
+    scenario(async |locks, store| {
+        let _held = manager(&store).await.lock("k").acquire().await.unwrap();
+        store.delay(ms(20));
+        let outcomes = join_all((0..20).map(|index| locks.lock("k").wait(ms(2_000 + 10 * index)).acquire())).await;
+        assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(LockError::Busy { .. }))), "{outcomes:?}");
+    });
+}
+
+#[test]
+fn the_guard_of_a_lost_lock_blocks_nobody() {
+    scenario(async |locks, store| {
+        let _kept = locks.lock("k").ttl(ms(300)).watchdog(false).wait(ms(1_000)).acquire().await.unwrap();
+        sleep(ms(1_500)).await;
+        let theirs = manager(&store).await.lock("k").acquire().await.unwrap();
+        assert!(locks.lock("k").wait(ms(200)).acquire().await.unwrap_err().is_busy());
+        theirs.release().await.unwrap();
+        drop(locks.lock("k").wait(ms(2_000)).acquire().await.unwrap());
+    });
+}
+
+#[test]
+fn a_dropped_waiter_delays_no_other_mode() {
+    scenario(async |locks, store| {
+        let (other, request) = (manager(&store).await, || locks.lock("k").wait(ms(60_000)));
+        let ended = tokio::join!(
+            other.lock("k").run(work(ms(200))),
+            timeout(ms(100), request().permits(2).acquire()),
+            request().mode(Mode::Read).run(work(ms(10))),
+            request().run(work(ms(10))),
+        );
+        assert!(matches!(ended, (Ok(()), Err(_), Ok(()), Ok(()))));
+        assert_eq!(age(), ms(220));
+    });
+}
+
+#[test]
+fn a_local_hand_over_costs_no_request() {
+    scenario(async |locks, store| {
+        store.delay(ms(10));
+        let call = || locks.lock("k").wait(ms(60_000)).run(work(ms(1)));
+        tokio::try_join!(call(), call(), call()).unwrap();
+        assert_eq!(age(), ms(10 + 3 + 10));
+    });
+}
