@@ -23,7 +23,7 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use harness::server::Options;
 use libtest_mimic::{Arguments, Trial};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
 use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared};
@@ -46,15 +46,11 @@ fn stores() -> Vec<Store> {
 }
 
 /// Most tests wait, so far more of them fit side by side than there are cores.
-const THREADS: u32 = 12;
-
-/// The conformance rules have real leases of 1.5 s. So they run first, and each store's rules get half of the machine.
-const CONFORMANCE: &str = "::store::conformance";
-static MACHINE: Semaphore = Semaphore::const_new(THREADS as usize);
+const THREADS: usize = 24;
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(THREADS as usize);
+    arguments.test_threads.get_or_insert(THREADS);
     libtest_mimic::run(&arguments, schedule(stores())).exit_code()
 }
 
@@ -65,7 +61,7 @@ fn schedule(stores: Vec<Store>) -> Vec<Trial> {
         trials.rotate_left(index * offset);
         all.extend(trials.into_iter().enumerate());
     }
-    all.sort_by_key(|(position, trial)| (!trial.name().ends_with(CONFORMANCE), *position));
+    all.sort_by_key(|(position, _)| *position);
     all.into_iter().map(|(_, trial)| trial).collect()
 }
 
@@ -120,8 +116,6 @@ impl Store {
 
     #[tokio::main(flavor = "current_thread")]
     async fn run(&self, test: &Test) {
-        let share = if test.path.ends_with(CONFORMANCE) { THREADS / 2 } else { 1 };
-        let _share = MACHINE.acquire_many(share).await.unwrap();
         let fixture = if test.needs.contains(&Servers) {
             (self.start)(Route::Proxied).await
         } else {

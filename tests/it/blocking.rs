@@ -1,29 +1,15 @@
 //! `Lease::spawn_blocking` keeps the lock until its closure ends.
 
-use std::time::Duration;
-
 use distlock::test_util::TestStore;
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use futures_util::FutureExt;
-use harness::server::Server;
 
-use crate::calls::{Body, sees_renewals};
-use crate::fixture::{Fixture, LONG, connect};
+use crate::calls::Body;
+use crate::fixture::{Fixture, LONG};
 
 fn block(lease: &Lease, body: Body) -> impl Future<Output = Result<(), LockError>> + use<> {
     let runtime = tokio::runtime::Handle::current();
     lease.spawn_blocking(move || runtime.block_on(body.future(Ok::<_, ()>(()))).unwrap())
-}
-
-#[tokio::test]
-async fn the_lock_is_renewed_after_its_guard_is_gone() {
-    let (server, body) = (Server::start().await, Body::default());
-    let guard = connect(&server.url()).await.lock("k").ttl(Duration::from_secs(10)).acquire().await.unwrap();
-    let closure = block(guard.lease(), body.clone());
-    guard.release().await.unwrap();
-    sees_renewals(&server, "k", 1).await;
-    body.finish();
-    closure.await.unwrap();
 }
 
 #[tokio::test]

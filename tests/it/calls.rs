@@ -1,29 +1,26 @@
-//! How the tests call the library, and what they look for on the server.
+//! How the tests call the library.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use distlock::{Backoff, LockError, LockManager, LockRequest, LostReason};
-use tokio::sync::Notify;
+use distlock::{Backoff, LockError, LockGuard, LockManager, LockRequest, LostReason};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::Dispatch;
 
 use harness::eventually::{eventually, soon};
-use harness::monitor::Monitor;
-use harness::server::Server;
-
-/// For how long Redis keeps the place of a waiting caller that is silent.
-pub(crate) const FORGET: Duration = Duration::from_secs(10);
 
 /// A ttl that no test lives to see the end of: what is free before it was freed by somebody.
 pub(crate) const FOR_EVER: Duration = Duration::from_secs(600);
+
+/// The ttl in tests that wait for a real renewal or expiry.
+pub(crate) const SHORT: Duration = Duration::from_secs(6);
 
 /// What bodies fail with.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Lock(LockError),
-    Body(&'static str),
+    Body,
 }
 
 impl From<LockError> for Failure {
@@ -42,61 +39,52 @@ impl Failure {
     }
 }
 
-/// A fencing token of a server whose clock is some hours ahead.
-pub(crate) fn hours_ahead() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-    u64::try_from((now + Duration::from_secs(6 * 60 * 60)).as_micros()).unwrap()
-}
-
-/// Where the lock of a key stands on the server.
-pub(crate) fn redis_key(key: &str) -> String {
-    format!("lock:{{{key}}}")
-}
-
 /// A pause between tries that is short beside everything that tests wait for.
 pub(crate) fn brisk() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
 
-pub(crate) async fn connect(url: &str) -> LockManager {
-    LockManager::connect(url).await.unwrap_or_else(|why| panic!("can't connect to {url}: {why}"))
+/// Acquires a lock, also if requests time out on a slow machine.
+pub(crate) async fn hold(request: LockRequest) -> LockGuard {
+    soon("the lock", Box::pin(request.retry(u32::MAX).backoff(brisk()).acquire())).await.unwrap()
 }
 
-/// A body that runs until it is let go, and that says whether it was dropped instead.
-#[derive(Clone, Default)]
-pub(crate) struct Body(Arc<Signals>);
+/// Releases a lock that must not be lost. After a timeout, the watchdog repeats the release.
+pub(crate) async fn release(guard: LockGuard) {
+    if let Err(error) = guard.release().await {
+        assert!(matches!(error, LockError::Store { .. }) && error.is_transient(), "{error}");
+    }
+}
 
-#[derive(Default)]
-struct Signals {
-    started: AtomicUsize,
-    running: AtomicBool,
-    go: AtomicBool,
-    changed: Notify,
+/// Acquires a lock as soon as it is free, and releases it.
+pub(crate) async fn cycle(manager: &LockManager, key: &str) {
+    release(hold(manager.lock(key)).await).await;
+}
+
+/// A body that runs until the test lets it finish.
+#[derive(Clone, Default)]
+pub(crate) struct Body {
+    starts: watch::Sender<usize>,
+    may_finish: watch::Sender<bool>,
 }
 
 impl Body {
-    /// The body's future. It returns `outcome` when [`Self::finish`] is called.
     pub(crate) async fn future<T, E>(self, outcome: Result<T, E>) -> Result<T, E> {
-        let running = Running::begin(&self.0);
-        while !running.0.go.load(Ordering::SeqCst) {
-            // Looked at again now and then, since the signal may come before the wait for it.
-            let _ = tokio::time::timeout(Duration::from_millis(5), running.0.changed.notified()).await;
-        }
+        self.starts.send_modify(|starts| *starts += 1);
+        self.may_finish.subscribe().wait_for(|may| *may).await.unwrap();
         outcome
     }
 
-    /// How often the body was begun.
     pub(crate) fn starts(&self) -> usize {
-        self.0.started.load(Ordering::SeqCst)
+        *self.starts.borrow()
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.0.running.load(Ordering::SeqCst)
+        self.may_finish.receiver_count() > 0
     }
 
     pub(crate) fn finish(&self) {
-        self.0.go.store(true, Ordering::SeqCst);
-        self.0.changed.notify_waiters();
+        self.may_finish.send_replace(true);
     }
 
     /// Polls `call` until the body runs, and drops it then.
@@ -113,22 +101,6 @@ impl Body {
     }
 }
 
-struct Running(Arc<Signals>);
-
-impl Running {
-    fn begin(signals: &Arc<Signals>) -> Self {
-        signals.started.fetch_add(1, Ordering::SeqCst);
-        signals.running.store(true, Ordering::SeqCst);
-        Self(signals.clone())
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.0.running.store(false, Ordering::SeqCst);
-    }
-}
-
 /// A call that holds its lock while the test does something to it.
 pub(crate) struct Call<T = ()> {
     pub(crate) body: Body,
@@ -139,13 +111,6 @@ impl Call {
     /// Locks `key` for `ttl` at a time, and returns when the body runs.
     pub(crate) async fn holding(manager: &LockManager, key: &str, ttl: Duration) -> Self {
         Self::holding_to_return(manager, key, ttl, Ok(())).await
-    }
-
-    /// Makes the request, and returns when the body runs.
-    pub(crate) async fn under(request: LockRequest) -> Self {
-        let body = Body::default();
-        let call = request.run(body.clone().future(Ok(())));
-        Self::of(body, tokio::spawn(call)).await
     }
 }
 
@@ -158,7 +123,7 @@ impl<T: Send + 'static> Call<T> {
         outcome: Result<T, Failure>,
     ) -> Self {
         let body = Body::default();
-        let call = manager.lock(key).ttl(ttl).run(body.clone().future(outcome));
+        let call = manager.lock(key).ttl(ttl).retry(10).run(body.clone().future(outcome));
         Self::of(body, tokio::spawn(call)).await
     }
 
@@ -180,44 +145,6 @@ impl<T: Send + 'static> Call<T> {
         self.body.finish();
         self.ended().await
     }
-}
-
-/// Waits until the key's life was extended so many times; fails when the key is gone.
-pub(crate) async fn sees_renewals(server: &Server, key: &str, times: usize) {
-    let name = redis_key(key);
-    let (mut last, mut seen) = (server.pttl(&name).await, 0);
-    soon("renewals", async {
-        while seen < times {
-            let now = server.pttl(&name).await;
-            assert!(now > 0, "`{name}` is gone, or never expires: PTTL {now}");
-            seen += usize::from(now > last);
-            last = now;
-            // The pause between two looks; renewals are hundreds of milliseconds apart.
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
-}
-
-/// Waits until nothing stands under the lock's key.
-pub(crate) async fn is_freed(server: &Server, key: &str) {
-    let name = redis_key(key);
-    eventually(&format!("`{name}` to be freed"), || async { !server.exists(&name).await }).await;
-}
-
-/// What a server was asked about a lock: the commands that came over the wire, and not those that a script ran.
-pub(crate) async fn asked(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
-    let mut lines = monitor.lines_with(&[&redis_key(key)]).await;
-    lines.retain(|line| !line.contains(" lua]"));
-    lines
-}
-
-/// Makes the server know the scripts, so that from now on each call of one is one command.
-pub(crate) async fn warm_up(manager: &LockManager) {
-    let guard = manager.lock("warm-up").acquire().await.unwrap();
-    let refused = manager.lock("warm-up").retry(1).backoff(brisk()).acquire().await;
-    assert!(refused.unwrap_err().is_busy());
-    guard.release().await.unwrap();
 }
 
 /// Has each subscriber that is made from now on asked what it wants to hear, whatever other tests do at the same time.

@@ -1,16 +1,19 @@
-//! An empty store with two lock managers.
+//! Lock managers for tests, and an empty store with two of them.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distlock::{LockManager, MemoryStore};
+use distlock::{LockManager, LockManagerBuilder, MemoryStore};
 use harness::server::Server;
 
 use crate::calls::FOR_EVER;
 
 /// A time limit that only turns a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
+
+/// The command timeout in tests that need one to pass.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The lock managers stand for two processes.
 pub(crate) struct Fixture {
@@ -57,10 +60,26 @@ impl Fixture {
     }
 }
 
-/// Connects with limits that a slow machine doesn't reach.
+/// Has limits that a slow machine doesn't reach.
+pub(crate) fn patient() -> LockManagerBuilder {
+    LockManager::builder().ttl(FOR_EVER).connect_timeout(LONG).command_timeout(LONG)
+}
+
+pub(crate) fn builder(url: impl AsRef<str>) -> LockManagerBuilder {
+    patient().url(url.as_ref())
+}
+
 pub(crate) async fn connect(url: &str) -> LockManager {
-    let builder = LockManager::builder().url(url).ttl(FOR_EVER);
-    let locks = builder.connect_timeout(LONG).command_timeout(LONG).build().await.unwrap();
+    migrated(builder(url)).await
+}
+
+/// Connects a lock manager whose requests time out, for outages. Its calls need `retry` or `wait` to succeed on a slow machine.
+pub(crate) async fn impatient(url: &str) -> LockManager {
+    migrated(builder(url).connect_timeout(5 * TIMEOUT).command_timeout(TIMEOUT)).await
+}
+
+async fn migrated(builder: LockManagerBuilder) -> LockManager {
+    let locks = builder.build().await.unwrap();
     locks.migrate().await.unwrap();
     locks
 }

@@ -1,10 +1,8 @@
 //! Which lock a call takes: one for each key, and never one by accident.
 
 use distlock::{LockError, LockManager, distributed_lock};
-use redis::cmd;
 
-use crate::calls::{Failure, connect};
-use harness::server::Server;
+use crate::calls::Failure;
 
 #[distributed_lock(key = "order:<id>", ttl = "10m")]
 async fn of_text(id: &str) -> Result<(), Failure> {
@@ -19,7 +17,7 @@ async fn of_two(a: &str, b: &str) -> Result<(), Failure> {
 #[tokio::test]
 async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_run() {
     let manager = LockManager::in_memory();
-    for empty in ["", " ", "\t"] {
+    for empty in ["", " ", "\t", "\r\n"] {
         match manager.scope(of_text(empty)).await {
             Err(Failure::Lock(error @ LockError::InvalidKey { .. })) => {
                 assert!(error.to_string().contains("`<id>` rendered to nothing"), "{error}");
@@ -36,34 +34,6 @@ async fn a_call_locks_256_keys_at_most() {
     manager.lock_all(keys(256)).acquire().await.unwrap().release().await.unwrap();
     let error = manager.lock_all(keys(257)).acquire().await.unwrap_err();
     assert!(error.is_invalid_key() && error.to_string().contains("at most 256 keys"), "{error}");
-}
-
-/// Keys that would be one lock, or another lock's helper, if they stood on the server as they are.
-const ODD: &[&str] =
-    &["a", "a}", "a%7D", "a%", "a%25", "{a}", "{a", "}", "{}", "a}:queue", "a:b", "a\r\nb", "a\0b", "ä", " "];
-
-#[tokio::test]
-async fn different_keys_are_different_locks_on_the_server_and_each_has_one_hash_tag() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let mut guards = Vec::new();
-    for key in ODD {
-        guards.push(manager.lock(*key).acquire().await.unwrap_or_else(|why| panic!("{key:?}: {why}")));
-        assert!(manager.lock(*key).acquire().await.is_err_and(|error| error.is_busy()), "{key:?} is not locked");
-    }
-    let names = server.keys().await;
-    assert_eq!(names.len(), ODD.len(), "{names:?}");
-    for name in &names {
-        let tag = name.strip_prefix("lock:{").and_then(|rest| rest.strip_suffix('}'));
-        assert!(tag.is_some_and(|tag| !tag.is_empty() && !tag.contains('}')), "{name:?}");
-        let slot: u32 = server.query(cmd("CLUSTER").arg("KEYSLOT").arg(name)).await.unwrap_or(0);
-        let of_helper: u32 =
-            server.query(cmd("CLUSTER").arg("KEYSLOT").arg(format!("{name}:fence"))).await.unwrap_or(0);
-        assert_eq!(slot, of_helper, "{name:?} and its helper have different slots");
-    }
-    for guard in guards {
-        guard.release().await.unwrap();
-    }
 }
 
 #[tokio::test]
@@ -109,16 +79,9 @@ async fn a_key_expression_that_fails_to_render_is_an_error() {
     assert!(outcome.is_ok(), "it panicked: {outcome:?}");
 }
 
-/// A placeholder that renders to blanks is refused, whichever blanks they are.
 #[tokio::test]
-async fn a_value_of_control_blanks_is_refused_as_spaces_are() {
-    #[distributed_lock(key = "order:<id>")]
-    async fn locked(id: &str) -> Result<(), Failure> {
-        Ok(())
-    }
-    let locks = LockManager::in_memory();
-    assert!(locks.scope(locked("  ")).await.is_err());
-    for blank in ["\n", "\t", "\r\n"] {
-        assert!(locks.scope(locked(blank)).await.is_err(), "{blank:?} is taken for a value");
-    }
+async fn a_lease_has_the_key_that_was_given_first() {
+    // Users make the idempotency key for their payment provider from it. The key that sorts first may be that of an account.
+    let guard = LockManager::in_memory().lock_all(["transfer:1", "account:8", "account:9"]).acquire().await.unwrap();
+    assert_eq!(guard.lease().key(), "transfer:1");
 }

@@ -2,13 +2,15 @@
 
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{Backoff, LockError, LockManager, distributed_lock};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry};
 
 use crate::calls::{Failure, subscribers_are_asked};
+use harness::process::{Child, emit};
 use harness::server::Server;
 
 /// Keeps what one test's thread tells: its level and its text.
@@ -59,7 +61,7 @@ async fn a_function_that_never_runs_says_so_as_one_error() {
 
     let locks = LockManager::in_memory();
     assert!(locks.scope(send_mail("1")).await);
-    locks.shutdown(std::time::Duration::ZERO).await;
+    locks.shutdown(Duration::ZERO).await;
     assert!(!locks.scope(send_mail("1")).await && !locks.scope(send_mail("2")).await);
     let errors = log.take(Level::ERROR);
     assert!(matches!(errors.as_slice(), [one] if one.contains("shutting down")), "{errors:?}");
@@ -111,7 +113,7 @@ async fn the_log_shows_no_keys_if_that_is_asked_for() {
 async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
     let (log, _listening) = Log::begin();
     let server = Server::start().await;
-    let locks = LockManager::builder().url(server.url()).keys_in_events(false).build().await.unwrap();
+    let locks = crate::fixture::builder(server.url()).keys_in_events(false).build().await.unwrap();
     server.set("lock:{subscriber:bob@example.org}:fence", "no number").await;
     locks.lock("subscriber:bob@example.org").fencing_token(true).acquire().await.unwrap_err();
     let told = std::mem::take(&mut *log.0.lock().unwrap());
@@ -140,4 +142,59 @@ async fn an_error_is_one_line_of_bounded_length_whatever_the_key() {
 #[distributed_lock(key = "<long>/<blank>")]
 async fn send(long: &str, blank: &str) -> Result<(), LockError> {
     Ok(())
+}
+
+#[distributed_lock(key = "which-manager")]
+async fn locked() -> Result<(), Failure> {
+    emit("ran", "");
+    Ok(())
+}
+
+/// A role: calls without a manager, with one, and with a second one that is refused.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn install_twice(_arguments: &[&str]) {
+    match locked().await {
+        Err(Failure::Lock(error @ LockError::NotInstalled)) => emit("not-installed", error),
+        other => panic!("{other:?}"),
+    }
+    let first = LockManager::in_memory();
+    first.install().unwrap();
+    match LockManager::in_memory().install() {
+        Err(error @ LockError::AlreadyInstalled) => emit("already-installed", error),
+        other => panic!("{other:?}"),
+    }
+    let _held = first.lock("which-manager").acquire().await.unwrap();
+    assert!(matches!(locked().await, Err(Failure::Lock(LockError::Busy { .. }))), "the first one does not stay");
+    LockManager::in_memory().scope(locked()).await.unwrap();
+    emit("done", "");
+}
+
+/// In a process of its own, since what is installed is the process's.
+#[tokio::test]
+async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stays() {
+    let child = Child::spawn("misuse: install twice", &[""]).await;
+    let text = child.event("not-installed").await;
+    assert!(text.contains(".install()") && text.contains(".scope("), "how to mend it? {text}");
+    child.event("already-installed").await;
+    child.event("done").await;
+    let ran = child.output().matches("@ran").count();
+    assert_eq!(ran, 1, "of three calls, the body runs in the one that gets its lock");
+}
+
+#[tokio::test]
+async fn an_ignored_setting_is_logged() {
+    crate::events::listen();
+    LockManager::builder().store(distlock::MemoryStore::new()).prefix("shop:").build().await.unwrap();
+    assert!(!crate::events::seen_with(Level::WARN, "`prefix` has no effect on a store of your own").is_empty());
+}
+
+#[test]
+fn an_invalid_backoff_is_refused() {
+    let millis = Duration::from_millis;
+    let wrong = [(0, 100), (100, 10), (1_000, 10)].map(|(first, longest)| (millis(first), millis(longest)));
+    for (first, longest) in wrong.into_iter().chain([(millis(1), Duration::MAX), (Duration::MAX, Duration::MAX)]) {
+        let error = Backoff::new(first, longest).expect_err("accepted");
+        assert!(matches!(error, LockError::InvalidOption { option: "backoff", .. }), "{error:?}");
+    }
+    assert!(Backoff::new(millis(1), millis(1)).is_ok());
 }

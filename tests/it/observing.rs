@@ -3,20 +3,15 @@
 #[cfg(feature = "metrics")]
 pub(crate) mod broken;
 mod exported;
+mod logs;
 #[cfg(feature = "metrics")]
 mod metered;
 
-use std::fmt::{Debug, Write as _};
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::calls::subscribers_are_asked;
 use distlock::{LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock};
-use tracing::field::{Field, Visit};
-use tracing::span::{Attributes, Id, Record};
-use tracing::subscriber::with_default;
-use tracing::{Event, Metadata, Subscriber};
 
 const FOR_EVER: Duration = Duration::from_secs(600);
 
@@ -78,7 +73,7 @@ async fn a_listener_hears_of_refusals_and_of_who_gives_up() {
 #[tokio::test]
 async fn a_listener_hears_of_renewals_and_losses() {
     let (locks, heard) = heard().await;
-    let guard = locks.lock("k").ttl(Duration::from_millis(900)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(crate::calls::SHORT).acquire().await.unwrap();
     assert_eq!(names(&heard, 2), ["Acquired", "Renewed"]);
     locks.shutdown(Duration::ZERO).await;
     let lost = std::iter::repeat_with(|| next(&heard).1.kind).find_map(|kind| match kind {
@@ -94,7 +89,8 @@ async fn a_listener_hears_of_calls_that_are_dropped_while_they_wait() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").acquire().await.unwrap();
     assert_eq!(names(&heard, 1), ["Acquired"]);
-    let call = locks.lock("k").wait(FOR_EVER).acquire();
+    let mut call = Box::pin(locks.lock("k").wait(FOR_EVER).acquire());
+    assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
     // So long it waits at least.
     let waits = Duration::from_millis(20);
     assert!(tokio::time::timeout(waits, call).await.is_err());
@@ -138,24 +134,6 @@ async fn a_listener_that_panics_with_what_panics_hears_of_the_next_event() {
 }
 
 #[tokio::test]
-async fn a_listener_that_panics_or_blocks_harms_nothing() {
-    let (end, over) = channel::<()>();
-    let over = Mutex::new(over);
-    let listener = move |event: &LockEvent| {
-        assert!(event.key != "panic", "as it should");
-        // Until the test is over.
-        let _ = over.lock().unwrap().recv();
-    };
-    let locks = LockManager::builder().url("memory://").listener(listener).build().await.unwrap();
-    locks.lock("panic").acquire().await.unwrap().release().await.unwrap();
-    // Far more than can wait.
-    for _ in 0..5_000 {
-        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-    }
-    drop(end);
-}
-
-#[tokio::test]
 async fn a_listener_is_told_how_many_events_it_has_missed() {
     let (told, heard) = channel();
     let (end, over) = channel::<()>();
@@ -179,73 +157,15 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
     }
 }
 
-/// Keeps the spans that are made on this thread, with their fields and the spans around them.
-#[derive(Clone, Default)]
-struct Spans {
-    made: Arc<Mutex<Vec<String>>>,
-    entered: Arc<Mutex<Vec<u64>>>,
-}
-
-struct Fields<'a>(&'a mut String);
-
-impl Visit for Fields<'_> {
-    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        write!(self.0, " {}={value:?}", field.name()).unwrap();
+/// The call acquires one key after the other first, which is not reported.
+#[tokio::test]
+async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
+    let (locks, heard) = heard().await;
+    let guard = locks.lock_all(["a", "b"]).fencing_token(true).wait(FOR_EVER).acquire().await.unwrap();
+    for (_, event) in [next(&heard), next(&heard)] {
+        assert_eq!(event.token, guard.lease().token());
+        assert!(
+            matches!(event.kind, LockEventKind::Acquired { fencing_token, .. } if fencing_token == guard.lease().fencing_token())
+        );
     }
-}
-
-impl Subscriber for Spans {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_span() && metadata.target() == "distlock"
-    }
-
-    fn new_span(&self, span: &Attributes<'_>) -> Id {
-        let mut spans = self.made.lock().unwrap();
-        let mut text = span.metadata().name().to_owned();
-        if let Some(parent) = self.entered.lock().unwrap().last() {
-            write!(text, " in {parent}").unwrap();
-        }
-        span.record(&mut Fields(&mut text));
-        spans.push(text);
-        Id::from_u64(spans.len() as u64)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn event(&self, _: &Event<'_>) {}
-
-    fn enter(&self, span: &Id) {
-        self.entered.lock().unwrap().push(span.into_u64());
-    }
-
-    fn exit(&self, _: &Id) {
-        self.entered.lock().unwrap().pop();
-    }
-}
-
-#[distributed_lock(key = "traced:<id>")]
-async fn traced(id: u32) -> Result<u32, LockError> {
-    Ok(id)
-}
-
-fn spans_of(keys_in_spans: bool) -> Vec<String> {
-    let spans = Spans::default();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let call = async {
-        let builder = LockManager::builder().url("memory://").keys_in_spans(keys_in_spans).ttl(FOR_EVER);
-        let locks = builder.build().await.unwrap();
-        locks.scope(traced(42)).await.unwrap();
-    };
-    subscribers_are_asked();
-    with_default(spans.clone(), || runtime.block_on(call));
-    let made = spans.made.lock().unwrap();
-    made.clone()
-}
-
-#[test]
-fn a_trace_shows_waiting_and_holding_apart_and_no_arguments() {
-    let function = "function=\"it::observing::traced\"";
-    let plain = [format!("distributed_lock {function}"), "acquire in 1".to_owned(), "hold in 1".to_owned()];
-    assert_eq!(spans_of(false), plain);
-    assert_eq!(spans_of(true)[0], format!("distributed_lock {function} key=\"traced:42\""));
 }

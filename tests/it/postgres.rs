@@ -5,18 +5,13 @@ mod faults;
 mod migrations;
 pub(crate) mod payments;
 mod results;
-pub(crate) mod transactions;
+mod transactions;
 
 use distlock::{FencingToken, LockManager};
 use harness::postgres::Database;
 use tokio_postgres::{Client, NoTls};
 
-/// Connects a lock manager, and creates the tables.
-pub(crate) async fn locks(url: &str) -> LockManager {
-    let locks = LockManager::connect(url).await.unwrap_or_else(|why| panic!("can't connect to {url}: {why}"));
-    locks.migrate().await.unwrap();
-    locks
-}
+use crate::fixture::connect as locks;
 
 /// A connection of the application's own.
 pub(crate) async fn client(url: &str) -> Client {

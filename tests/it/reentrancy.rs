@@ -1,35 +1,14 @@
-//! Nested calls that need more than the calling function has: further keys, or a fencing token.
+//! Nested calls with several keys, and deep nesting.
 
 use std::future::pending;
 
 use distlock::test_util::TestStore;
-use distlock::{FencingToken, Lease, LockError, LockManager, distributed_lock};
+use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::eventually::soon;
-use harness::server::Server;
-
-use crate::calls::{hours_ahead, redis_key};
-use crate::fixture::{LONG, connect};
 
 #[distributed_lock(key = key, lease = lease)]
 async fn under<T>(key: &str, work: impl AsyncFnOnce(Lease) -> Result<T, LockError>) -> Result<T, LockError> {
     work(lease).await
-}
-
-#[distributed_lock(keys = keys, wait = LONG, fencing_token = token)]
-async fn token_of(keys: &[&str]) -> Result<FencingToken, LockError> {
-    Ok(token)
-}
-
-#[tokio::test]
-async fn a_lagging_key_catches_up_with_the_token() {
-    for (ahead, behind) in [("a", "b"), ("b", "a")] {
-        let (server, last) = (Server::start().await, hours_ahead());
-        server.set(&format!("{}:fence", redis_key(ahead)), &last.to_string()).await;
-        let nested = under("b", async |_| token_of(&["a", "b"]).await);
-        let token = connect(&server.url()).await.scope(nested).await.unwrap();
-        let next = connect(&server.url()).await.scope(token_of(&[behind])).await.unwrap();
-        assert!(last < token.get() && token < next, "{last} {token} {next}");
-    }
 }
 
 #[tokio::test]
@@ -50,4 +29,40 @@ async fn the_mode_of_the_call_with_all_keys_counts() {
     let innermost = locks.lock_all(["a", "b"]).run(async { Ok::<_, LockError>(7) });
     let reader = locks.lock("a").mode(distlock::Mode::Read).run(innermost);
     assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
+}
+
+/// As large as the arguments of a handler with a parsed request.
+type Large = [u64; 512];
+
+macro_rules! nest {
+    ($outer:ident, $inner:ident) => {
+        #[distributed_lock(key = format!("{}:{}", stringify!($outer), large[0]))]
+        async fn $outer(large: Large) -> Result<u64, LockError> {
+            let result = $inner(large).await?;
+            Ok(result + large[0])
+        }
+    };
+}
+
+#[allow(clippy::large_types_passed_by_value, reason = "that is what is tried out")]
+async fn innermost(large: Large) -> Result<u64, LockError> {
+    tokio::task::yield_now().await;
+    Ok(large[0])
+}
+
+nest!(seventh, innermost);
+nest!(sixth, seventh);
+nest!(fifth, sixth);
+nest!(fourth, fifth);
+nest!(third, fourth);
+nest!(second, third);
+nest!(outermost, second);
+
+/// A worker of Tokio's has a stack of 2 MiB. Where that is too small, this ends the process.
+#[test]
+fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let locks = LockManager::in_memory();
+    let call = runtime.spawn(async move { locks.scope(outermost([1; 512])).await });
+    assert_eq!(runtime.block_on(call).unwrap().unwrap(), 8);
 }

@@ -8,7 +8,9 @@ use async_recursion::async_recursion;
 use async_trait::async_trait;
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 
-use crate::calls::{FOR_EVER, Failure, connect, redis_key};
+use crate::calls::{FOR_EVER, Failure};
+use crate::fixture::connect;
+use crate::redis::redis_key;
 use harness::eventually::soon;
 use harness::server::Server;
 
@@ -70,7 +72,7 @@ fn opaque(id: u8, probe: Probe) -> impl Future<Output = Result<String, Failure>>
 fn boxed(mut id: u8, probe: &Probe) -> BoxFuture<'_, Result<String, Failure>> {
     id += 1;
     if id == 0 {
-        return Box::pin(async { Err(Failure::Body("overflow")) });
+        return Box::pin(async { Err(Failure::Body) });
     }
     Box::pin(async move { probe.holds(&lease).await })
 }

@@ -98,7 +98,7 @@ async fn a_delay_beyond_the_command_timeout_is_no_answer() {
 async fn a_reply_that_is_dropped_leaves_nothing_locked() {
     let (locks, store) = manager().await;
     store.drop_replies(1);
-    let error = locks.lock("k").ttl(Duration::from_millis(300)).acquire().await.unwrap_err();
+    let error = locks.lock("k").ttl(Duration::from_secs(600)).acquire().await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     // What the request has set is freed in the background.
     locks.lock("k").wait(Duration::from_secs(60)).acquire().await.unwrap().release().await.unwrap();

@@ -64,6 +64,8 @@ async fn invalid_options_send_nothing(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let lock = || locks.lock("k");
     let requests = [
+        (lock().ttl(Duration::from_millis(99)), "ttl"),
+        (lock().ttl(Duration::MAX), "ttl"),
         (lock().permits(0), "permits"),
         (lock().permits(10_001), "permits"),
         (lock().permits(u32::MAX), "permits"),

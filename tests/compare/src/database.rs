@@ -1,7 +1,7 @@
 //! A Postgres that ends with this program.
 
-use harness::backstage::backstage;
 use harness::postgres::Postgres;
+use harness::runtime::runtime;
 
 use crate::{Failure, cpu};
 
@@ -14,7 +14,7 @@ pub(crate) struct Database {
 impl Database {
     pub(crate) fn start() -> Result<Database, Failure> {
         // A commit waits for the disk, as in production.
-        let server = backstage().block_on(Postgres::options().setting("fsync", "on").start());
+        let server = runtime().block_on(Postgres::options().setting("fsync", "on").start());
         let process = number(&server, "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)")?;
         Ok(Database { server, process })
     }
@@ -38,7 +38,7 @@ impl Database {
 }
 
 fn number(server: &Postgres, sql: &str) -> Result<u32, Failure> {
-    let rows = backstage().block_on(server.query(sql));
+    let rows = runtime().block_on(server.query(sql));
     let value = rows.first().and_then(|row| row.first()?.as_deref()).ok_or("there is no row")?;
     Ok(value.parse()?)
 }

@@ -230,7 +230,7 @@ impl Cluster {
         let replica = &self.nodes[self.primaries + fallen];
         soon("the replica to take over", async {
             while !replica.info("replication").await.is_some_and(|info| info.contains("role:master\r")) {
-                tokio::time::sleep(Duration::from_millis(5)).await; // The pause between two looks.
+                tokio::time::sleep(Duration::from_millis(50)).await; // The pause between two looks.
             }
         })
         .await;

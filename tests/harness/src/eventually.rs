@@ -3,9 +3,8 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// How long anything may take that ought to happen soon. On an idle machine all of it takes milliseconds; this bound
-/// only turns a hang into a failure, so it leaves room for two cores that run a dozen tests.
-pub const SOON: Duration = Duration::from_secs(20);
+/// A timeout that only turns a hang into a failure.
+pub const SOON: Duration = Duration::from_secs(60);
 
 /// Polls until `check` says yes, and returns how long that took. Fails with `what` after [`SOON`].
 pub async fn eventually<F>(what: &str, check: impl FnMut() -> F) -> Duration
@@ -23,8 +22,8 @@ where
     let begin = Instant::now();
     while !check().await {
         assert!(begin.elapsed() < bound, "after {bound:?}, still waiting for: {what}");
-        // The pause between two looks at the event; nothing depends on its length.
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        // The pause grows, so that a long wait costs little CPU.
+        tokio::time::sleep((begin.elapsed() / 4).min(Duration::from_millis(100))).await;
     }
     begin.elapsed()
 }

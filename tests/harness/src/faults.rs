@@ -1,10 +1,10 @@
-//! Faults of the server itself. `selftest` shows of each that it is there when the call returns.
+//! Faults of the server itself. Each is in effect when its call returns.
 
 use redis::cmd;
 
-use crate::backstage::backstage;
 use crate::eventually::{eventually, soon};
 use crate::inspect::query_at;
+use crate::runtime::runtime;
 use crate::server::Server;
 use crate::tied;
 
@@ -23,7 +23,7 @@ impl Server {
         self.config("busy-reply-threshold", "50").await;
         // Its answer comes when it is killed, and is an error then; the connection may give up before.
         let endless = cmd("EVAL").arg("while true do end").arg(0).clone();
-        backstage().spawn(query_at::<()>(self.url(), endless));
+        runtime().spawn(query_at::<()>(self.url(), endless));
         eventually("BUSY", || self.answers("BUSY")).await;
     }
 
@@ -40,7 +40,7 @@ impl Server {
         self.config("loading-process-events-interval-bytes", "1024").await;
         self.config("key-load-delay", "500").await;
         // Its answer comes when all is read; the connection may give up before.
-        backstage().spawn(query_at::<()>(self.url(), cmd("DEBUG").arg("RELOAD").clone()));
+        runtime().spawn(query_at::<()>(self.url(), cmd("DEBUG").arg("RELOAD").clone()));
         eventually("LOADING", || self.answers("LOADING")).await;
     }
 

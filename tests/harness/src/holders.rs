@@ -240,29 +240,6 @@ pub fn overlap(holds: &[Hold]) -> Option<Vec<&Hold>> {
     None
 }
 
-/// The most that held a key at once.
-pub fn most_at_once(holds: &[Hold], key: &str) -> usize {
-    let of_key = || holds.iter().filter(|hold| hold.key == key);
-    let at = |time: u64| of_key().filter(|hold| (hold.from..=hold.to).contains(&time)).count();
-    of_key().map(|hold| at(hold.from)).max().unwrap_or_default()
-}
-
-/// Fails when holds of a key overlap that must not, and returns all holds.
-pub fn assert_no_overlap(log: &Path, until: Until) -> Vec<Hold> {
-    let text = std::fs::read_to_string(log).unwrap();
-    let holds = holds(&text, until);
-    if let Some(together) = overlap(&holds) {
-        let (first, last) = (together.iter().map(|hold| hold.to).min().unwrap(), together[together.len() - 1]);
-        panic!(
-            "{} held `{}` at once for {:?}: {together:#?}",
-            together.len(),
-            last.key,
-            Duration::from_nanos(first.min(last.to) - last.from)
-        );
-    }
-    holds
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -328,7 +305,6 @@ mod tests {
         };
         assert!(!found(&three("p3"), Until::Dropped));
         assert!(found(&three("p2"), Until::Dropped));
-        assert_eq!(most_at_once(&holds(&three("p3"), Until::Dropped), "k"), 3);
         let log = "1 start a p2 k\n2 start b p2 k\n3 end a p2 k\n4 start c p2 k\n5 end b p2 k\n6 end c p2 k\n";
         assert!(!found(log, Until::Dropped));
     }

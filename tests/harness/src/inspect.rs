@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult, cmd};
 
-use crate::backstage::on_backstage;
+use crate::runtime::on_runtime;
 use crate::server::Server;
 
 impl Server {
@@ -85,7 +85,7 @@ where
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(Duration::from_secs(3)))
         .set_response_timeout(Some(Duration::from_secs(3)));
-    on_backstage(async move {
+    on_runtime(async move {
         let client = Client::open(url)?;
         let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
         command.query_async(&mut connection).await

@@ -3,7 +3,7 @@
 //! Everything that a test starts ends with it: on drop, also when the test panics, and by the kernel's hand when the
 //! test process itself is killed (see [`tied`]).
 
-pub mod backstage;
+pub mod runtime;
 pub mod cluster;
 pub mod eventually;
 pub mod faketime;
@@ -16,5 +16,4 @@ pub mod process;
 pub mod proxy;
 pub mod sentinel;
 pub mod server;
-pub mod storm;
 pub mod tied;

@@ -6,8 +6,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use crate::backstage::{backstage, on_backstage};
 use crate::eventually::eventually;
+use crate::runtime::{on_runtime, runtime};
 use crate::server::Server;
 
 /// Collects the lines until it is dropped. Commands that a script runs are lines of their own, marked ` lua] `.
@@ -21,7 +21,7 @@ impl Server {
     /// Collects from now on what the server is asked. Not for servers with a password.
     pub async fn monitor(&self) -> Monitor<'_> {
         let lines = Arc::new(Mutex::new(Vec::new()));
-        let reader = backstage().spawn(collect(on_backstage(open(self.address())).await, lines.clone()));
+        let reader = runtime().spawn(collect(on_runtime(open(self.address())).await, lines.clone()));
         Monitor { server: self, lines, reader }
     }
 }

@@ -17,9 +17,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::backstage::on_backstage;
 use crate::eventually::soon;
 use crate::postgres::Postgres;
+use crate::runtime::on_runtime;
 use crate::server::{Server, free_port};
 
 /// What can be held back or slowed.
@@ -222,7 +222,7 @@ impl State {
 }
 
 async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr, JoinHandle<()>) {
-    on_backstage(async move {
+    on_runtime(async move {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let acceptor = tokio::spawn(async move {

@@ -10,9 +10,9 @@ use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::backstage::{backstage, on_backstage};
 use crate::eventually::{eventually, within};
 use crate::inspect::query_at;
+use crate::runtime::{on_runtime, runtime};
 use crate::server::{Options, Server, free_port};
 use crate::tied;
 
@@ -279,6 +279,8 @@ impl Guarded {
     async fn successor(&self) -> &Server {
         let named = async {
             loop {
+                // The pause between two polls.
+                tokio::time::sleep(Duration::from_millis(50)).await;
                 for sentinel in &self.sentinels {
                     let named = sentinel.named().await;
                     let successor = self.servers[1..].iter().find(|server| Some(server.announced()) == named);
@@ -310,12 +312,12 @@ pub async fn behind(names: &Server, epoch: u64) -> String {
     let master =
         format!("*4\r\n$4\r\nname\r\n$1\r\nx\r\n$12\r\nconfig-epoch\r\n${}\r\n{epoch}\r\n", epoch.to_string().len());
     let answer = format!("*2\r\n$9\r\n127.0.0.1\r\n${}\r\n{port}\r\n{master}", port.len());
-    let listener = on_backstage(TcpListener::bind(("127.0.0.1", free_port()))).await.unwrap();
+    let listener = on_runtime(TcpListener::bind(("127.0.0.1", free_port()))).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    backstage().spawn(async move {
+    runtime().spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let answer = answer.clone();
-            backstage().spawn(async move {
+            runtime().spawn(async move {
                 let mut buffer = [0; 4096];
                 while let Ok(length @ 1..) = client.read(&mut buffer).await {
                     // Both questions come in one packet, and nothing else does.

@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
 
-use crate::backstage::on_backstage;
+use crate::runtime::on_runtime;
 
 /// A command whose process the kernel kills when the test process ends, however that ends.
 ///
@@ -42,7 +42,7 @@ fn with_privileges(arguments: &[&str], program: &Path) -> Command {
 /// Starts the process from a thread that lives as long as the test process: the kernel sends the parent-death signal
 /// when the *thread* that forked ends, and libtest gives each test a thread of its own.
 pub async fn spawn(mut command: Command) -> Child {
-    on_backstage(async move {
+    on_runtime(async move {
         let what = format!("{command:?}");
         command.spawn().unwrap_or_else(|why| panic!("can't start {what}: {why} (`cargo xtask needs` installs it)"))
     })

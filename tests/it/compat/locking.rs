@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::mem::discriminant;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use distlock::backend::{Backend, BackendError, MemoryBackend};
 use distlock::{FencingToken, LockError, LockEventKind, LockManager, Mode, distributed_lock};
@@ -45,7 +44,7 @@ async fn waiter_gets_released_locks(
 async fn renewals_outlast_the_ttl(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
     let backend = Wrapper::around(inner);
     let locks = manager(backend.clone()).await;
-    let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(crate::calls::SHORT).acquire().await.unwrap();
     eventually("five renewals", async || backend.state().renewals >= 5).await;
     assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
     guard.release().await.unwrap();

@@ -2,13 +2,12 @@
 
 use distlock::test_util::TestStore;
 use distlock::{LostReason, distributed_lock};
-use harness::sentinel::followed;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::*;
 
 async fn on(store: &TestStore) -> LockManager {
-    LockManager::builder().store(store.clone()).command_timeout(Duration::from_millis(50)).build().await.unwrap()
+    LockManager::builder().store(store.clone()).build().await.unwrap()
 }
 
 #[tokio::test]
@@ -23,38 +22,15 @@ async fn a_lost_lock_saves_nothing() {
     assert_eq!(pay(locks.lock("k"), &Work::default()).await.unwrap(), 1);
 }
 
-/// A failover would forget it, and the work would be done again.
-#[tokio::test]
-async fn a_result_that_no_replica_has_is_returned_to_no_other_caller() {
-    let [primary, replica] = followed(1, Server::options()).await.try_into().ok().unwrap();
-    let connect = || LockManager::builder().url(primary.url()).replica_acks(1).build();
-    let (locks, other) = (connect().await.unwrap(), connect().await.unwrap());
-    let paid = locks.lock("k").idempotent(DAY).run(async {
-        replica.freeze();
-        Ok::<_, LockError>(7)
-    });
-    assert_eq!(paid.await.unwrap(), 7);
-    assert!(primary.exists(&result_of("k")).await);
-    let work = Work::default();
-    let error = pay(other.lock("k"), &work).await.unwrap_err();
-    assert!(error.is_transient() && error.to_string().contains("0 of 1 replicas"), "{error}");
-    replica.thaw();
-    assert_eq!(soon("the result", pay(other.lock("k").wait(LONG), &work)).await.unwrap(), 7);
-    assert_eq!(work.times(), 0);
-}
-
 #[tokio::test]
 async fn a_nested_call_has_a_result_of_its_own() {
-    let server = Server::start().await;
-    let (locks, work) = (connect(&server.url()).await, Work::default());
+    let (locks, work) = (LockManager::in_memory(), Work::default());
     let outer = locks.lock("k").run(async {
         pay(locks.lock("k"), &work).await?;
-        assert!(server.exists(&result_of("k")).await, "it is saved when the nested call returns");
-        assert!(server.exists(&redis_key("k")).await, "the outer call keeps its lock");
         pay(locks.lock("k"), &work).await?;
-        Err::<(), _>(Failure::Body("the outer call fails later"))
+        Err::<(), _>(Failure::Body)
     });
-    assert!(matches!(outer.await, Err(Failure::Body(_))));
+    assert!(matches!(outer.await, Err(Failure::Body)));
     assert_eq!(pay(locks.lock("k"), &work).await.unwrap(), 1);
 }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use distlock::LockManager;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
+use crate::calls::SHORT;
 use harness::process::Child;
 use harness::server::Server;
 
@@ -42,13 +42,13 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     metrics::set_global_recorder(recorder.clone()).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let locks = LockManager::connect(arguments[0]).await.unwrap();
-        let guard = locks.lock("k").ttl(Duration::from_millis(1_500)).acquire().await.unwrap();
+        let locks = crate::fixture::connect(arguments[0]).await;
+        let guard = locks.lock("k").ttl(SHORT).acquire().await.unwrap();
         let told = recorder.0.load(Ordering::Relaxed);
         assert!(told > 0, "it was not told of the acquisition");
         assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
-        // For three ttls, in which the watchdog renews, and has something to tell.
-        tokio::time::sleep(Duration::from_millis(4_500)).await;
+        // For a ttl, in which the watchdog renews, and has something to tell.
+        tokio::time::sleep(SHORT).await;
         assert!(recorder.0.load(Ordering::Relaxed) > told + 3, "it was not told of renewals");
         guard.lease().ensure_held().unwrap();
         guard.release().await.unwrap();

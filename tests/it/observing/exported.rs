@@ -21,22 +21,25 @@ async fn exported(id: u32) -> Result<u32, LockError> {
 }
 
 /// Calls the function within a span, while somebody else holds its lock at first; returns what was exported.
-fn spans_of_a_call(without_keys: bool) -> Vec<SpanData> {
+fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     subscribers_are_asked();
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let filter = filter_fn(move |metadata| !without_keys || metadata.is_span() || metadata.target() != "distlock");
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("it")).with_filter(filter);
-    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || runtime.block_on(call()));
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+        runtime.block_on(call(keys_in_spans));
+    });
     provider.force_flush().unwrap();
     exporter.get_finished_spans().unwrap()
 }
 
-async fn call() {
-    let locks = LockManager::in_memory();
+async fn call(keys_in_spans: bool) {
+    let locks = LockManager::builder().url("memory://").keys_in_spans(keys_in_spans).build().await.unwrap();
     let guard = locks.lock(KEY).acquire().await.unwrap();
     let call = tokio::spawn(locks.scope(exported(4_711)).instrument(info_span!("request")));
+    tokio::task::yield_now().await;
     // So long the call waits at least, which its trace has to show.
     tokio::time::sleep(WAITED).await;
     drop(guard);
@@ -55,7 +58,7 @@ fn one<'a>(spans: &'a [SpanData], name: &str, parent: SpanId) -> &'a SpanData {
 
 #[test]
 fn a_trace_has_the_call_in_its_request_and_the_body_in_what_is_held() {
-    let spans = spans_of_a_call(true);
+    let spans = spans_of_a_call(true, false);
     let request = one(&spans, "request", SpanId::INVALID);
     let call = one(&spans, "distributed_lock", request.span_context.span_id());
     let acquire = one(&spans, "acquire", call.span_context.span_id());
@@ -73,9 +76,10 @@ fn a_trace_has_the_call_in_its_request_and_the_body_in_what_is_held() {
 
 #[test]
 fn no_argument_is_exported_where_events_are_left_out() {
-    let without = format!("{:?}", spans_of_a_call(true));
+    let without = format!("{:?}", spans_of_a_call(true, false));
     assert!(!without.contains(KEY), "{without}");
+    assert!(format!("{:?}", spans_of_a_call(true, true)).contains(KEY));
     // Else the assertion above would prove nothing.
-    let with = format!("{:?}", spans_of_a_call(false));
+    let with = format!("{:?}", spans_of_a_call(false, false));
     assert!(with.contains(KEY), "the events of the call are missing: {with}");
 }

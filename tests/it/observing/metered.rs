@@ -8,6 +8,8 @@ use distlock::{LockError, LockManager, distributed_lock};
 use harness::eventually::eventually;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
+use crate::calls::{Body, SHORT};
+
 /// Of a metric: the function, its name, and its result.
 type Series = (String, String, String);
 
@@ -70,11 +72,9 @@ impl Said {
     }
 }
 
-#[distributed_lock(key = "gauged:<id>", ttl = "900ms")]
-async fn metered(id: u32, time: Duration) -> Result<u32, LockError> {
-    // For as long as the test needs renewals, or next to nothing.
-    tokio::time::sleep(time).await;
-    Ok(id)
+#[distributed_lock(key = "gauged:<id>", ttl = SHORT)]
+async fn metered(id: u32, body: Body) -> Result<u32, LockError> {
+    body.future(Ok(id)).await
 }
 
 #[tokio::test]
@@ -82,10 +82,13 @@ async fn meters_count_by_function_and_never_by_key() {
     Said::begin();
     let locks = LockManager::in_memory();
     let about = || Said::about("observing::metered::metered");
-    let long = tokio::spawn(locks.scope(metered(1, Duration::from_secs(2))));
+    let body = Body::default();
+    let long = tokio::spawn(locks.scope(metered(1, body.clone())));
     eventually("the lock to be held", async || about().value("distlock_held", "") > 0.5).await;
-    assert!(locks.scope(metered(1, Duration::ZERO)).await.unwrap_err().is_busy());
-    locks.scope(metered(2, Duration::ZERO)).await.unwrap();
+    assert!(locks.scope(metered(1, body.clone())).await.unwrap_err().is_busy());
+    eventually("a renewal", async || about().value("distlock_renewals_total", "extended") > 0.5).await;
+    body.finish();
+    locks.scope(metered(2, body)).await.unwrap();
     long.await.unwrap().unwrap();
     let said = about();
     let count = |name: &str, result: &str| said.value(name, result);

@@ -2,11 +2,12 @@
 
 use std::process::Command;
 
-use distlock::{LockError, LockManager, ServerCheck};
+use distlock::{LockError, ServerCheck};
 use harness::postgres::{Database, Postgres};
 use rstest::rstest;
 
 use super::locks;
+use crate::fixture::builder;
 
 #[rstest]
 #[case("postgres://localhost:port/", "invalid")]
@@ -17,20 +18,20 @@ use super::locks;
 #[case("postgre://localhost/", "`postgres://`")]
 #[tokio::test]
 async fn a_url_with_a_mistake_is_refused(#[case] url: &str, #[case] expected: &str) {
-    let error = LockManager::connect(url).await.unwrap_err();
+    let error = builder(url).build().await.unwrap_err();
     assert!(matches!(error, LockError::InvalidOption { option: "url", .. }), "{error}");
     assert!(error.to_string().contains(expected), "{error}");
 }
 
 #[tokio::test]
 async fn settings_of_redis_are_refused() {
-    let builder = || LockManager::builder().url("postgres://localhost");
+    let postgres = || builder("postgres://localhost");
     for (option, builder) in [
-        ("prefix", builder().prefix("orders:")),
-        ("replica_acks", builder().replica_acks(1)),
-        ("skip_check", builder().skip_check(ServerCheck::Persistence)),
-        ("schema", LockManager::builder().url("redis://localhost").schema("orders")),
-        ("schema", LockManager::builder().url("postgres://localhost").schema("")),
+        ("prefix", postgres().prefix("orders:")),
+        ("replica_acks", postgres().replica_acks(1)),
+        ("skip_check", postgres().skip_check(ServerCheck::Persistence)),
+        ("schema", builder("redis://localhost").schema("orders")),
+        ("schema", builder("postgres://localhost").schema("")),
     ] {
         match builder.build().await.unwrap_err() {
             LockError::InvalidOption { option: refused, .. } => assert_eq!(refused, option),
@@ -56,7 +57,7 @@ async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to
     let server = Postgres::options().password("secret").start().await;
     let url = |password: &str, name: &str| format!("postgres://postgres:{password}@{}/{name}", server.address());
     for (url, expected) in [(url("wrong", "postgres"), "password"), (url("secret", "shop"), "shop")] {
-        let error = LockManager::connect(url).await.unwrap_err();
+        let error = builder(url).build().await.unwrap_err();
         assert!(!error.is_transient(), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
         assert!(!format!("{error:?}").contains("wrong"), "{error:?}");
@@ -66,7 +67,7 @@ async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to
 
 #[tokio::test]
 async fn nobody_listens() {
-    let error = LockManager::connect("postgres://127.0.0.1:1").await.unwrap_err();
+    let error = builder("postgres://127.0.0.1:1").build().await.unwrap_err();
     assert!(error.is_transient() && error.to_string().contains("127.0.0.1:1"), "{error}");
 }
 
@@ -84,7 +85,7 @@ async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
     for task in tasks.collect::<Vec<_>>() {
         task.await.unwrap().unwrap();
     }
-    let error = LockManager::connect(database.pooled_url()).await.unwrap_err().to_string();
+    let error = builder(database.pooled_url()).build().await.unwrap_err().to_string();
     assert!(error.contains("read committed"), "{error}");
 }
 
@@ -119,16 +120,16 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
         ("localhost", "sslmode=verify-full".to_owned(), false),
     ] {
         let url = format!("postgres://postgres@{host}:{port}/?{parameters}");
-        let connected = LockManager::connect(&url).await;
+        let connected = builder(&url).build().await;
         assert_eq!(connected.is_ok(), is_trusted, "{url}: {connected:?}");
         if let Err(error) = connected {
             assert!(!error.is_transient() && error.to_string().contains("certificate"), "{error}");
         }
     }
     // Whoever sets certificates relies on them, so no connection goes without.
-    let plain = LockManager::builder().url(Database::create().await.url()).root_certificates(read("ca.pem"));
+    let plain = builder(Database::create().await.url()).root_certificates(read("ca.pem"));
     assert!(plain.build().await.is_err(), "the server has no TLS");
     // The builder takes certificates, too.
     let url = format!("postgres://postgres@localhost:{port}/?sslmode=verify-full");
-    LockManager::builder().url(url).root_certificates(read("ca.pem")).build().await.unwrap();
+    builder(url).root_certificates(read("ca.pem")).build().await.unwrap();
 }

@@ -10,38 +10,20 @@ use harness::proxy::{Proxy, Trip};
 use rstest::rstest;
 
 use super::{fencing_token, locks};
-use crate::calls::{Call, FOR_EVER, brisk};
-
-const TTL: Duration = Duration::from_secs(2);
-
-/// Locks the key as soon as it's free.
-async fn becomes_free(locks: &LockManager, key: &str) {
-    let request = locks.lock(key).retry(u32::MAX).backoff(brisk()).acquire();
-    soon("the lock to be free", request).await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_frozen_server_stops_the_function_before_its_lease_ends() {
-    let server = Postgres::start().await;
-    let locks = locks(&server.url()).await;
-    let call = Call::holding(&locks, "order:42", TTL).await;
-    server.freeze();
-    assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
-    server.thaw();
-    becomes_free(&locks, "order:42").await;
-}
+use crate::calls::{Call, FOR_EVER, SHORT, cycle, hold};
+use crate::fixture::{builder, impatient};
 
 /// The server gets the request only after the caller has given up, and after the release.
 #[tokio::test]
 async fn a_request_that_comes_too_late_locks_nothing() {
     let server = Postgres::start().await;
-    let locks = locks(&server.url()).await;
+    let locks = impatient(&server.url()).await;
     let elsewhere = super::locks(&server.url()).await;
     server.freeze();
     let given_up = locks.lock("order:42").ttl(FOR_EVER).acquire().await.unwrap_err();
     assert!(given_up.is_transient(), "{given_up}");
     server.thaw();
-    becomes_free(&elsewhere, "order:42").await;
+    cycle(&elsewhere, "order:42").await;
     // It stays free.
     tokio::time::sleep(Duration::from_millis(500)).await;
     elsewhere.lock("order:42").acquire().await.unwrap().release().await.unwrap();
@@ -55,42 +37,21 @@ async fn a_request_that_comes_too_late_locks_nothing() {
 async fn a_call_survives_a_connection_that_is_cut(#[case] trip: Trip) {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
-    let locks = locks(&server.url_at(&proxy.address())).await;
+    let locks = impatient(&server.url_at(&proxy.address())).await;
     for (times, function) in (1..).zip(["distlock_acquire", "distlock_renew", "distlock_release"]) {
         proxy.arm(function, 0, trip);
-        let call = soon("the call to begin", async {
-            loop {
-                let call = locks.lock("order:42").ttl(TTL).retry(10).backoff(brisk()).acquire().await;
-                if let Ok(guard) = call {
-                    break guard;
-                }
-            }
-        })
-        .await;
+        let call = hold(locks.lock("order:42").ttl(SHORT)).await;
         if function == "distlock_renew" {
             proxy.tripped(times).await;
             // Another renewal follows.
-            tokio::time::sleep(TTL).await;
+            tokio::time::sleep(SHORT).await;
             call.lease().ensure_held().unwrap();
         }
         // An error says only that nobody knows yet.
         let _ = call.release().await;
         proxy.tripped(times).await;
-        becomes_free(&locks, "order:42").await;
+        cycle(&locks, "order:42").await;
     }
-}
-
-#[tokio::test]
-async fn locks_survive_a_crash_of_the_server() {
-    let server = Postgres::start().await;
-    let (locks, elsewhere) = (locks(&server.url()).await, locks(&server.url()).await);
-    let call = Call::holding(&locks, "order:42", Duration::from_secs(20)).await;
-    server.kill();
-    server.restart().await;
-    let still_held = || async { elsewhere.lock("order:42").acquire().await.is_err_and(|error| error.is_busy()) };
-    eventually("the server to answer", still_held).await;
-    call.finished().await.unwrap();
-    becomes_free(&elsewhere, "order:42").await;
 }
 
 #[tokio::test]
@@ -99,8 +60,8 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
     let setup = locks(&primary.url()).await;
     let standby = primary.standby(true).await;
     let url = format!("postgres://postgres@{},{}/postgres", primary.address(), standby.address());
-    let (locks, elsewhere) = (LockManager::connect(&url).await.unwrap(), LockManager::connect(&url).await.unwrap());
-    let call = Call::holding(&locks, "order:42", Duration::from_secs(20)).await;
+    let (locks, elsewhere) = (builder(&url).build().await.unwrap(), builder(&url).build().await.unwrap());
+    let call = Call::holding(&locks, "order:42", FOR_EVER).await;
     let waiting = tokio::spawn(elsewhere.lock("order:42").wait(FOR_EVER).acquire());
     primary.kill();
     standby.promote().await;
@@ -117,10 +78,10 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
 async fn a_clock_that_is_set_ahead_ends_leases_and_none_gets_two_holders() {
     let server = Postgres::options().own_clock().start().await;
     let locks = locks(&server.url()).await;
-    let call = Call::holding(&locks, "order:42", TTL).await;
+    let call = Call::holding(&locks, "order:42", SHORT).await;
     server.clock().unwrap().jump_to(3600);
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Gone);
-    becomes_free(&locks, "order:42").await;
+    cycle(&locks, "order:42").await;
 }
 
 #[tokio::test]
@@ -141,7 +102,7 @@ async fn fencing_tokens_rise_though_the_clock_is_set_back() {
 async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leaves_none(#[case] trip: Trip) {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
-    let (locks, elsewhere) = (locks(&server.url_at(&proxy.address())).await, locks(&server.url()).await);
+    let (locks, elsewhere) = (impatient(&server.url_at(&proxy.address())).await, locks(&server.url()).await);
     for (times, idempotent) in [(1, false), (2, true)] {
         let key = format!("key-{times}");
         proxy.arm(&key, 0, trip);
@@ -157,11 +118,11 @@ async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leav
         proxy.tripped(times).await;
         // Time for the request that is late.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        becomes_free(&elsewhere, &key).await;
+        cycle(&elsewhere, &key).await;
     }
 }
 
-#[distributed_lock(keys = ["account:<from>", "account:<to>"], ttl = "2s", idempotent = "24h", manager = locks)]
+#[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", manager = locks)]
 async fn transfer(locks: &LockManager, from: u32, to: u32, runs: &AtomicUsize) -> Result<usize, LockError> {
     Ok(runs.fetch_add(1, Ordering::SeqCst))
 }
@@ -184,9 +145,9 @@ async fn the_result_of_a_call_with_several_keys_survives_a_crash() {
 async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
     let server = Postgres::options().own_clock().start().await;
     let (locks, elsewhere) = (locks(&server.url()).await, locks(&server.url()).await);
-    let writer = locks.lock("prices").ttl(TTL).acquire().await.unwrap();
+    let writer = locks.lock("prices").ttl(SHORT).acquire().await.unwrap();
     server.clock().unwrap().jump_to(3600);
-    let reader = elsewhere.lock("prices").ttl(TTL).mode(Mode::Read).retry(100).acquire().await.unwrap();
+    let reader = elsewhere.lock("prices").ttl(SHORT).mode(Mode::Read).retry(100).acquire().await.unwrap();
     server.clock().unwrap().jump_to(0);
     soon("the writer to lose its lock", writer.lease().lost()).await;
     drop(reader);
@@ -196,7 +157,7 @@ async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
 #[tokio::test]
 async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
     let server = Postgres::start().await;
-    let locks = locks(&server.url()).await;
+    let locks = impatient(&server.url()).await;
     server.freeze();
     let calls = (0..200).map(|number| tokio::spawn(locks.lock(format!("order:{number}")).acquire()));
     for call in calls.collect::<Vec<_>>() {
@@ -204,5 +165,5 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
         assert!(error.is_transient(), "{error}");
     }
     server.thaw();
-    becomes_free(&locks, "order:0").await;
+    cycle(&locks, "order:0").await;
 }

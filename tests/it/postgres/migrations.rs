@@ -1,16 +1,17 @@
 //! How the tables come into a database.
 
-use distlock::{LockManager, postgres};
+use distlock::postgres;
 use futures_util::future::join_all;
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 
 use super::{client, fencing_token};
+use crate::fixture::builder;
 
 #[tokio::test]
 async fn a_missing_table_is_an_error_that_says_what_to_do() {
     let database = Database::create().await;
-    let locks = LockManager::connect(database.url()).await.unwrap();
+    let locks = builder(database.url()).build().await.unwrap();
     let error = locks.lock("order:42").acquire().await.unwrap_err().to_string();
     assert!(error.contains("call `LockManager::migrate`"), "{error}");
     locks.migrate().await.unwrap();
@@ -22,7 +23,7 @@ async fn many_processes_may_create_the_tables_at_the_same_time() {
     let database = Database::create().await;
     let url = database.url();
     let start = async || {
-        let locks = LockManager::builder().url(&url).schema("our locks").build().await.unwrap();
+        let locks = builder(&url).schema("our locks").build().await.unwrap();
         locks.migrate().await.unwrap();
         locks.lock("order:42").retry(100).acquire().await.unwrap().release().await.unwrap();
     };
@@ -36,7 +37,7 @@ async fn services_with_schemas_of_their_own_share_no_locks() {
     for schema in ["orders", "Say \"hi\"", "public"] {
         // Those who keep migrations of their own run the same SQL.
         client(&database.url()).await.batch_execute(&postgres::migration(schema)).await.unwrap();
-        let locks = LockManager::builder().url(database.url()).schema(schema).build().await.unwrap();
+        let locks = builder(database.url()).schema(schema).build().await.unwrap();
         guards.push(locks.lock("order:42").acquire().await.unwrap());
         assert!(locks.lock("order:42").acquire().await.unwrap_err().is_busy());
     }
@@ -48,7 +49,7 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     super::locks(&database.url()).await;
     let role = format!("weak_{}", fastrand::u64(..));
     database.run(&format!("CREATE ROLE {role} LOGIN")).await;
-    let weak = LockManager::connect(database.url().replace("postgres@", &format!("{role}@"))).await.unwrap();
+    let weak = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap();
     let error = weak.lock("order:42").acquire().await.unwrap_err().to_string();
     assert!(error.contains("SELECT, INSERT, UPDATE and DELETE"), "{error}");
     database

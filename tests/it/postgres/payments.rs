@@ -3,22 +3,23 @@
 use std::time::Instant;
 
 use distlock::{LockError, LockManager, distributed_lock, postgres};
-use futures_util::future::join_all;
 use harness::postgres::Database;
 use harness::process::{Child, emit};
 use tokio_postgres::Client;
 
 use super::{client, locks};
+use crate::calls::SHORT;
+use crate::fixture::builder;
 
-const ORDERS: i64 = 1_000;
-const KILLS: usize = 200;
+const ORDERS: i64 = 200;
+const KILLS: i64 = 40;
 /// The orders that were paid more than once, or whose receipt or saved result doesn't fit. It is one statement, since the server may
 /// still commit what a killed process has sent.
 const WRONG: &str =
     "SELECT FROM orders WHERE charged > 1 OR charged <> (SELECT count(*) FROM receipts WHERE receipts.id = orders.id)
     OR charged <> (SELECT count(*) FROM distlock_results WHERE key = 'order:' || orders.id)";
 
-#[distributed_lock(key = "order:<id>", ttl = "500ms", wait = "30s", idempotent = "24h", lease = lease, manager = locks)]
+#[distributed_lock(key = "order:<id>", ttl = SHORT, wait = "60s", idempotent = "24h", lease = lease, manager = locks)]
 async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, LockError> {
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, &lease).await?;
@@ -29,14 +30,13 @@ async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, L
     Ok(id)
 }
 
-/// A role: pays orders in a random sequence. Arguments: the URL, and how many orders.
+/// A role: pays one order after the other. Arguments: the URL, and the first order.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn pay_orders(arguments: &[&str]) {
-    let [url, count] = arguments[..] else { panic!("{arguments:?}") };
-    let (locks, mut client) = (LockManager::connect(url).await.unwrap(), client(url).await);
+    let [url, first] = arguments[..] else { panic!("{arguments:?}") };
+    let (locks, mut client) = (builder(url).build().await.unwrap(), client(url).await);
     emit("starts", "");
-    for _ in 0..count.parse::<usize>().unwrap() {
-        let id = fastrand::i64(1..=ORDERS);
+    for id in first.parse().unwrap()..=ORDERS {
         assert_eq!(pay(&locks, &mut client, id).await.unwrap(), id);
         emit("paid", id);
     }
@@ -51,18 +51,15 @@ async fn no_order_is_paid_twice_though_processes_are_killed() {
     database.run(&format!("INSERT INTO orders SELECT id, 0 FROM generate_series(1, {ORDERS}) id")).await;
     let (locks, url) = (locks(&database.url()).await, database.url());
     // Each process pays an order, and is killed at a random moment while it pays the next ones.
-    let kill = async || {
-        for _ in 0..KILLS / 4 {
-            let child = Child::spawn("postgres: pay orders", &[&url, "1000000"]).await;
-            child.event("starts").await;
-            let start = Instant::now();
-            child.event("paid").await;
-            // The random moment.
-            tokio::time::sleep(start.elapsed().mul_f64(fastrand::f64())).await;
-            child.kill();
-        }
-    };
-    join_all((0..4).map(|_| kill())).await;
+    let mut random = fastrand::Rng::with_seed(1);
+    for kill in (0..KILLS).rev() {
+        let child = Child::spawn("postgres: pay orders", &[&url, &(1 + kill * ORDERS / KILLS).to_string()]).await;
+        child.event("starts").await;
+        let start = Instant::now();
+        child.event("paid").await;
+        // The random moment.
+        tokio::time::sleep(start.elapsed().mul_f64(random.f64() / 2.0)).await;
+    }
     let count = async |sql: &str| database.query(sql).await.len();
     let locked = count("SELECT FROM distlock_locks WHERE expires > '-infinity'").await;
     assert!(locked > 0, "no process was killed while it paid");

@@ -9,6 +9,7 @@ use rstest::rstest;
 use tokio_postgres::{Client, IsolationLevel};
 
 use super::{client, locks};
+use crate::calls::SHORT;
 
 /// Pays in a transaction, and ends that as told.
 #[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", lease = lease, manager = locks)]
@@ -119,7 +120,7 @@ async fn a_call_that_is_not_idempotent_saves_nothing() {
 #[case(IsolationLevel::Serializable)]
 #[tokio::test]
 async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLevel) {
-    #[distributed_lock(key = "order:<id>", ttl = "900ms", idempotent = "24h", lease = lease, manager = locks)]
+    #[distributed_lock(key = "order:<id>", ttl = SHORT, idempotent = "24h", lease = lease, manager = locks)]
     async fn work(
         locks: &LockManager,
         client: &mut Client,
@@ -129,7 +130,7 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
         let transaction = client.build_transaction().isolation_level(level).start().await.unwrap();
         postgres::hold(&transaction, &lease).await?;
         // The work.
-        tokio::time::sleep(Duration::from_millis(1_500)).await;
+        tokio::time::sleep(SHORT).await;
         postgres::save(&transaction, &lease, &"receipt").await?;
         transaction.commit().await.unwrap();
         Ok("receipt".to_owned())

@@ -3,85 +3,34 @@
 use std::time::Duration;
 
 use distlock::{LockError, LockManager, LostReason, Mode, postgres};
-use harness::eventually::{eventually, soon};
+use harness::eventually::soon;
 use harness::postgres::Database;
-use harness::process::{Child, emit};
 use rstest::rstest;
 use tokio_postgres::IsolationLevel;
 
 use super::{client, locks};
+use crate::fixture::builder;
 
-const TTL: Duration = Duration::from_millis(500);
 const LONG: Duration = Duration::from_secs(60);
 
-/// A role: works in a transaction under a lock, and ends it when told. Arguments: the URL, and whether the transaction holds on to the lock.
-#[tokio::main]
-pub(crate) async fn work_in_a_transaction(arguments: &[&str]) {
-    let [url, holds] = arguments[..] else { panic!("{arguments:?}") };
-    let (locks, mut client) = (locks(url).await, client(url).await);
-    // A guard can't stop its code, so this goes on after the lease has ended.
-    let guard = locks.lock("order:42").ttl(TTL).acquire().await.unwrap();
-    let transaction = client.transaction().await.unwrap();
-    if holds == "holds" {
-        postgres::hold(&transaction, guard.lease()).await.unwrap();
-    }
-    transaction.execute("INSERT INTO work VALUES ('first')", &[]).await.unwrap();
-    emit("works", "");
-    match std::io::stdin().lines().next().unwrap().unwrap().as_str() {
-        "commit" => transaction.commit().await.unwrap(),
-        _ => transaction.rollback().await.unwrap(),
-    }
-    emit("ended", "");
-    // The test kills this process.
-    std::future::pending::<()>().await;
-}
-
-/// Waits until the lease has ended on the server.
-async fn lease_ends(database: &Database) {
-    let held = "SELECT FROM distlock_locks WHERE expires > clock_timestamp()";
-    eventually("the end of the lease", || async { database.query(held).await.is_empty() }).await;
-}
-
+/// The lease ends in the store, as it does while a process is paused.
 #[rstest]
-#[case::commit("commit", 1)]
-#[case::rollback("rollback", 0)]
 #[tokio::test]
-async fn a_paused_process_keeps_the_lock_until_its_transaction_ends(#[case] end: &str, #[case] rows: usize) {
+async fn an_expired_lock_lasts_until_its_transaction_ends(#[values("COMMIT", "ROLLBACK")] end: &str) {
     let database = Database::create().await;
-    database.run("CREATE TABLE work (who text)").await;
-    let locks = locks(&database.url()).await;
-    let first = Child::spawn("postgres: work in a transaction", &[&database.url(), "holds"]).await;
-    first.event("works").await;
-    first.stop();
-    lease_ends(&database).await;
-    let refused = locks.lock("order:42").acquire().await.unwrap_err();
-    assert!(refused.to_string().contains("whose transaction is still open"), "{refused}");
-    let second = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
-    // The second one must not get the lock meanwhile.
-    tokio::time::sleep(TTL * 2).await;
-    assert!(!second.is_finished(), "two callers have the lock");
-    first.cont();
-    first.say(end);
-    let second = soon("the second caller to get the lock", second).await.unwrap().unwrap();
-    assert_eq!(database.query("SELECT who FROM work").await.len(), rows);
-    second.release().await.unwrap();
-}
-
-/// This is what the statement prevents.
-#[tokio::test]
-async fn without_the_statement_a_paused_process_has_the_lock_beside_another() {
-    let database = Database::create().await;
-    database.run("CREATE TABLE work (who text)").await;
-    let locks = locks(&database.url()).await;
-    let first = Child::spawn("postgres: work in a transaction", &[&database.url(), "doesn't hold"]).await;
-    first.event("works").await;
-    first.stop();
-    let second = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
-    first.cont();
-    first.say("commit");
-    first.event("ended").await;
-    second.lease().ensure_held().unwrap();
-    assert_eq!(database.query("SELECT who FROM work").await.len(), 1, "both have worked");
+    let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
+    let (held, _plain) = (locks.lock("held").acquire().await.unwrap(), locks.lock("plain").acquire().await.unwrap());
+    let transaction = client.transaction().await.unwrap();
+    postgres::hold(&transaction, held.lease()).await.unwrap();
+    database.run("UPDATE distlock_locks SET expires = now()").await;
+    drop(locks.lock("plain").acquire().await.expect("only `hold` keeps a lock"));
+    for request in [locks.lock("held"), locks.lock("held").wait(Duration::from_secs(3))] {
+        let refused = request.acquire().await.unwrap_err();
+        assert!(refused.to_string().contains("whose transaction is still open"), "{refused}");
+    }
+    let second = tokio::spawn(locks.lock("held").wait(LONG).acquire());
+    transaction.batch_execute(end).await.unwrap();
+    drop(second.await.unwrap().unwrap());
 }
 
 #[rstest]
@@ -181,7 +130,7 @@ async fn a_task_that_outlives_its_call_holds_nothing() {
 async fn a_transaction_finds_the_lock_in_its_schema() {
     let database = Database::create().await;
     locks(&database.url()).await;
-    let locks = LockManager::builder().url(database.url()).schema("billing").build().await.unwrap();
+    let locks = builder(database.url()).schema("billing").build().await.unwrap();
     locks.migrate().await.unwrap();
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let mut client = client(&database.url()).await;

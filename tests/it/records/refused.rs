@@ -6,9 +6,10 @@ use distlock::{LockError, LockManager};
 use harness::server::Server;
 use tracing::Level;
 
-use crate::calls::{FOR_EVER, redis_key};
+use crate::calls::FOR_EVER;
 use crate::events::{listen, tells};
 use crate::fixture::{LONG, connect};
+use crate::redis::redis_key;
 
 async fn pay(locks: &LockManager, key: &str, work: impl Future<Output = &str>) -> Result<String, LockError> {
     listen();
@@ -28,7 +29,7 @@ async fn the_lock_is_given_up_and_that_is_reported() {
     assert_eq!(pay(&locks, key, revoke).await.unwrap(), "receipt");
     let report = &tells(key, "not saved", Level::ERROR).await.fields["message"];
     assert!(report.contains("lacks the right") && report.contains("runs the function again"), "{report}");
-    crate::calls::is_freed(&server, key).await;
+    crate::redis::is_freed(&server, key).await;
 }
 
 #[cfg(feature = "postgres")]

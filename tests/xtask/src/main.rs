@@ -2,6 +2,9 @@
 
 mod conda;
 mod needs;
+mod oldest;
+mod plant;
+mod run;
 mod steps;
 
 use std::process::ExitCode;
@@ -9,9 +12,10 @@ use std::process::ExitCode;
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
-  test      what CI runs, with fixed seeds: lints, every store, the examples, a minute of faults. It installs missing servers:
+  test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers:
             Debian's packages as root, and Valkey 9 and Redis 8 from conda-forge into target/, if there is micromamba
-  full      the same, then the oldest Rust and `redis`, the semver check, new seeds, a soak run and planted faults
+  full      the same, then the oldest Rust and `redis`, the semver check, load tests, new seeds, a soak run and planted faults
+  plant     plants faults in a copy of the code, and requires a named test to fail for each
   robustness
             makes faults at random on five topologies, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
@@ -20,14 +24,15 @@ Usage: cargo xtask <command>
   needs     only installs what the tests need
   help      this text
 
-The tests against real servers are one binary. To run some of them: cargo test --test it -- <part of a name>";
+CONTRIBUTING.md says how to run a part of the tests.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
-        ["test"] => steps::test(),
-        ["full"] => steps::full(),
+        ["test"] => run::timed("test", steps::test),
+        ["full"] => run::timed("full", steps::full),
+        ["plant"] => needs::install_missing().and_then(|()| plant::all()),
         ["needs"] => needs::install_missing().and_then(|()| conda::install_servers().map(drop)),
         ["robustness", options @ ..] => steps::robustness(options),
         ["compare", options @ ..] => steps::compare(options),

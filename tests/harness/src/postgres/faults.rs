@@ -1,4 +1,4 @@
-//! Faults of the server itself. `selftest` shows of each that it is there when the call returns.
+//! Faults of the server itself. Each is in effect when its call returns.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::geteuid;
 use tokio::sync::OnceCell;
 
-use crate::backstage::backstage;
+use crate::runtime::runtime;
 use crate::tied;
 
 /// Waits for the end of its input, which comes when the folder is dropped or the test process ends. Then it ends all processes that
@@ -113,7 +113,7 @@ pub(super) async fn finish(mut command: Command) -> String {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let what = format!("{command:?}");
     let process = tied::spawn(command).await;
-    let output = backstage().spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap();
+    let output = runtime().spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap();
     assert!(output.status.success(), "{what} fails: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }

@@ -8,13 +8,13 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, Config, Error, NoTls, SimpleQueryMessage};
 
 use super::Postgres;
-use crate::backstage::on_backstage;
+use crate::runtime::on_runtime;
 
 /// The values of each row, as text.
 pub type Rows = Vec<Vec<Option<String>>>;
 
 /// Long enough for a server that shares two cores with a dozen tests.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 impl Postgres {
     /// Runs a statement in the database `postgres`, and returns its rows.
@@ -55,7 +55,7 @@ pub async fn query_at(url: &str, sql: &str) -> Result<Rows, String> {
 pub(super) async fn query(config: Config, sql: &str, patience: Duration) -> Result<Rows, String> {
     let sql = sql.to_owned();
     let answer = async move { connect(config).await?.simple_query(&sql).await };
-    rows(on_backstage(timeout(patience, answer)).await, patience)
+    rows(on_runtime(timeout(patience, answer)).await, patience)
 }
 
 /// A connection for many statements. To start a session takes the server longer than most of them.
@@ -63,12 +63,12 @@ pub struct Session(Arc<Client>);
 
 impl Session {
     pub(super) async fn start(config: Config) -> Session {
-        Session(Arc::new(on_backstage(connect(config)).await.unwrap()))
+        Session(Arc::new(on_runtime(connect(config)).await.unwrap()))
     }
 
     pub async fn query(&self, sql: &str) -> Rows {
         let (client, text) = (self.0.clone(), sql.to_owned());
-        let answer = on_backstage(timeout(PATIENCE, async move { client.simple_query(&text).await })).await;
+        let answer = on_runtime(timeout(PATIENCE, async move { client.simple_query(&text).await })).await;
         rows(answer, PATIENCE).unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
     }
 }

@@ -1,0 +1,76 @@
+//! The level and the fields of each log event.
+
+use distlock::test_util::TestStore;
+use distlock::{LockError, LockManager, LostReason, Mode, distributed_lock};
+use tracing::Level;
+
+use crate::calls::{Body, Call, SHORT, brisk, hold};
+use crate::events::{listen, tells, told};
+
+#[tokio::test]
+async fn a_call_is_logged_in_the_span_of_its_function() {
+    #[distributed_lock(key = "logs:call", global, ttl = SHORT, permits = 2)]
+    async fn watched(body: Body) -> Result<(), LockError> {
+        body.future(Ok(())).await
+    }
+    listen();
+    let body = Body::default();
+    tokio::spawn(LockManager::in_memory().scope(watched(body.clone())));
+    let acquired = tells("logs:call", "acquired", Level::DEBUG).await;
+    assert_eq!(["attempt", "kind", "permits"].map(|name| &acquired.fields[name]), ["1", "permit", "2"]);
+    for event in [&acquired, &tells("logs:call", "renewed", Level::DEBUG).await] {
+        assert!(event.span["function"].ends_with("::watched"), "{event:?}");
+    }
+    body.finish();
+    assert_eq!(tells("logs:call", "released", Level::DEBUG).await.fields["token"], acquired.fields["token"]);
+}
+
+#[tokio::test]
+async fn only_the_last_refusal_is_a_warning() {
+    listen();
+    let locks = LockManager::builder().store(TestStore::new()).owner("ours").build().await.unwrap();
+    let _reader = hold(locks.lock("logs:held").mode(Mode::Read)).await;
+    assert_eq!(told("logs:held", "acquired")[0].fields["kind"], "read");
+    locks.lock("logs:held").retry(2).backoff(brisk()).acquire().await.unwrap_err();
+    let refused = told("logs:held", "refused");
+    let levels: Vec<_> = refused.iter().map(|seen| (seen.fields["attempt"].as_str(), seen.level)).collect();
+    assert_eq!(levels, [("1", Level::DEBUG), ("2", Level::DEBUG), ("3", Level::WARN)]);
+    assert!(refused.iter().all(|seen| seen.fields["holder"] == "ours"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
+    listen();
+    let store = TestStore::new();
+    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
+    let call = Call::holding(&locks, "logs:outage", SHORT).await;
+    store.fail(u32::MAX);
+    assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
+    let failures = told("logs:outage", "unknown");
+    assert!(
+        failures.len() > 1 && failures.iter().filter(|seen| seen.level == Level::WARN).count() == 1,
+        "{failures:?}"
+    );
+    assert_eq!(tells("logs:outage", "lost", Level::ERROR).await.fields["reason"], "Expired");
+    assert_eq!(told("logs:outage", "lost").len(), 1);
+}
+
+/// Like a subscriber that prints to a closed pipe.
+struct Panics;
+
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {
+    fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+        assert!(!format!("{event:?}").contains("lock acquired"), "broken pipe");
+    }
+}
+
+#[tokio::test]
+async fn a_panicking_subscriber_leaves_no_renewed_lock() {
+    use tracing_subscriber::layer::SubscriberExt;
+    crate::calls::subscribers_are_asked();
+    let locks = LockManager::in_memory();
+    let logging = tracing::subscriber::set_default(tracing_subscriber::registry().with(Panics));
+    assert!(tokio::spawn(hold(locks.lock("k").ttl(SHORT))).await.unwrap_err().is_panic());
+    drop(logging);
+    drop(hold(locks.lock("k")).await);
+}

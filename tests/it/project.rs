@@ -1,0 +1,6 @@
+//! Rules for the repository itself.
+
+mod layers;
+mod msrv;
+mod packages;
+mod tidy;

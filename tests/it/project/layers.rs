@@ -1,0 +1,112 @@
+//! The runtime's layers: what may import what. ARCHITECTURE.md says what happens in each.
+
+use std::path::Path;
+
+use super::tidy::{File, files, none_of};
+
+/// From the top down. A layer may import only what stands below it. So there is no circle among them.
+const LAYERS: &[&str] = &["private", "postgres", "manager", "call", "queue", "lease", "request", "events", "stores"];
+
+/// What everybody may import, from the top down, too.
+const GROUND: &[&str] = &["options", "backoff", "key", "error", "store", "text", "fence", "token", "task", "clock"];
+
+/// What only some layers may name. The simulation puts something in their place, so that it can repeat a run exactly. It has no real store,
+/// and no listener.
+const SEAMS: &[(&str, &[&str])] = &[
+    ("Instant::now", &["clock"]),
+    ("SystemTime", &["clock"]),
+    ("new_v4", &["task"]),
+    ("thread::Builder", &["task", "events"]),
+    ("thread::spawn", &[]),
+    ("tokio::spawn", &["task"]),
+];
+
+/// The deprecated API and the helps for tests. They see all layers, and no layer imports them.
+const OUTSIDE: &[&str] = &["compat", "conformance", "sim", "test_util"];
+
+#[test]
+fn each_layer_imports_only_what_stands_below_it() {
+    let files = files(&["distlock-runtime/src"], "rs");
+    let exports = &files.iter().find(|file| layer(file) == "lib").unwrap().text;
+    let mut wrong = Vec::new();
+    for file in files.iter().filter(|file| layer(file) != "lib" && !OUTSIDE.contains(&layer(file))) {
+        let from = layer(file);
+        for (line, number) in code(file) {
+            let imported = imports(line).into_iter().map(|name| layer_of(name, exports));
+            let bad = imported.filter(|to| *to != from && !may_import(from, to));
+            wrong.extend(bad.map(|to| format!("{}: `{from}` imports `{to}`", file.at(number))));
+        }
+    }
+    none_of("imports that lead upwards, or into a store", wrong);
+}
+
+#[test]
+fn only_the_seams_have_time_threads_and_chance() {
+    let mut wrong = Vec::new();
+    let is_simulated = |file: &&File| layer(file) != "stores" && !OUTSIDE.contains(&layer(file));
+    for file in files(&["distlock-runtime/src"], "rs").iter().filter(is_simulated) {
+        for (line, number) in code(file) {
+            let bad = SEAMS.iter().filter(|(name, layers)| line.contains(name) && !layers.contains(&layer(file)));
+            wrong.extend(bad.map(|(name, layers)| format!("{}: `{name}` belongs to {layers:?}", file.at(number))));
+        }
+    }
+    none_of("what a simulation can't repeat", wrong);
+}
+
+fn may_import(from: &str, to: &str) -> bool {
+    let place = |list: &[&str], layer| list.iter().position(|known| *known == layer);
+    match (place(LAYERS, from), place(LAYERS, to)) {
+        // Only a lock manager knows which stores there are.
+        (Some(_), Some(_)) if to == "stores" => from == "manager",
+        (Some(from), Some(to)) => from < to,
+        (Some(_), None) => GROUND.contains(&to),
+        // In unit tests alone.
+        (None, _) if to == "sim" => ["clock", "task"].contains(&from),
+        (None, _) => place(GROUND, from) < place(GROUND, to),
+    }
+}
+
+/// The first folder or file below `src`.
+fn layer(file: &File) -> &str {
+    let path = file.path.iter().skip_while(|part| *part != "src").nth(1).unwrap();
+    Path::new(path).file_stem().unwrap().to_str().unwrap()
+}
+
+/// The lines of a file, with their numbers, without comments and unit tests.
+fn code(file: &File) -> impl Iterator<Item = (&str, usize)> {
+    let tests = file.text.find("#[cfg(test)]\nmod tests {").unwrap_or(file.text.len());
+    let lines = file.text[..tests].lines().zip(1..);
+    lines.filter(|(line, _)| !line.trim_start().starts_with("//"))
+}
+
+/// The names that follow on `crate::` in a line.
+fn imports(line: &str) -> Vec<&str> {
+    let after = line.split("crate::").skip(1);
+    let names = after.flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split([',', '}']).collect(),
+        None => vec![rest],
+    });
+    let name = |text: &'_ str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+    names.map(str::trim).map(|text| &text[..name(text)]).filter(|name| !name.is_empty()).collect()
+}
+
+/// The layer that a name is from: `lib.rs` exports types under their bare names.
+fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
+    let exported = exports.lines().filter_map(|line| line.strip_prefix("pub use ")?.split_once("::"));
+    let mut from = exported.filter(|(_, names)| names.split([',', '{', '}', ';', ' ']).any(|known| known == name));
+    from.next().map_or(name, |(layer, _)| layer)
+}
+
+mod tests {
+    use super::{imports, layer_of, may_import};
+
+    #[test]
+    fn an_import_may_lead_only_downwards() {
+        assert_eq!(imports("use crate::{LostReason, task};"), ["LostReason", "task"]);
+        assert_eq!(imports("use crate::store::Store;"), ["store"]);
+        assert_eq!(layer_of("Lease", "pub use lease::Lease;"), "lease");
+        assert!(may_import("call", "lease") && may_import("stores", "store") && may_import("manager", "stores"));
+        assert!(!may_import("lease", "call") && !may_import("stores", "events") && !may_import("store", "options"));
+        assert!(!may_import("call", "stores") && !may_import("error", "lease"));
+    }
+}

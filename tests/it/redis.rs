@@ -1,0 +1,125 @@
+//! What only Redis and Valkey have: their data, protocol, topologies and faults.
+#![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
+
+mod inspect;
+mod contenders;
+
+mod acl;
+mod background;
+mod checks;
+pub(crate) mod clocks;
+mod cluster;
+mod commands;
+mod connecting;
+mod differential;
+mod fencing;
+mod foreign;
+mod full_memory;
+mod in_doubt;
+#[cfg(feature = "new-servers")]
+mod native;
+mod queue;
+mod reconnecting;
+mod redlock;
+mod renewal;
+mod replicas;
+mod runtimes;
+mod secrets;
+pub(crate) mod sentinel;
+mod shared;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+mod transient_faults;
+mod waiter_flag;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use distlock::{Backoff, LockError, LockGuard, LockManager, LockManagerBuilder, LockRequest, LostReason, MemoryStore};
+use futures_util::future::join_all;
+use harness::cluster::Cluster;
+use harness::eventually::{eventually, soon};
+use harness::process::{Child, emit};
+use harness::proxy::{Proxy, Trip, Way};
+use harness::sentinel::{Fall, Guarded, Passwords, SERVICE, followed};
+use harness::server::{Options, Server, free_port};
+use redis::cmd;
+use rstest::rstest;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tracing::Level;
+
+use self::Mode::{Permits, Plain, Read};
+use self::contenders::Contenders;
+pub(crate) use self::inspect::*;
+use crate::calls::{Body, Call, FOR_EVER, Failure, SHORT, brisk, cycle, hold, release};
+use crate::events;
+use crate::fixture::{LONG, TIMEOUT, builder, connect, impatient, patient};
+
+/// The value of another process's lock.
+const ANOTHER: &str = "00000000-0000-4000-8000-000000000000/another-host/1";
+
+/// The options `mode` and `permits` as one value, for tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Plain,
+    Read,
+    Permits(u32),
+}
+
+impl Mode {
+    const ALL: [Mode; 3] = [Plain, Read, Permits(2)];
+
+    fn lock(self, manager: &LockManager, key: &str) -> LockRequest {
+        self.of(manager.lock(key))
+    }
+
+    fn of(self, request: LockRequest) -> LockRequest {
+        match self {
+            Plain => request,
+            Read => request.mode(distlock::Mode::Read),
+            Permits(permits) => request.permits(permits),
+        }
+    }
+}
+
+async fn owned(server: &Server, owner: &str) -> LockManager {
+    builder(server.url()).owner(owner).build().await.unwrap()
+}
+
+/// Returns the holder for whom a request is refused.
+async fn is_refused(request: LockRequest) -> String {
+    match request.acquire().await {
+        Err(LockError::Busy { holder, .. }) => holder,
+        other => panic!("not busy, but {other:?}"),
+    }
+}
+
+/// An idempotent call that returns `receipt` if it runs.
+async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
+    request.idempotent(FOR_EVER).run(async { Ok(receipt) }).await
+}
+
+/// Acquires and releases a lock, and returns its fencing token.
+async fn token_of(request: LockRequest) -> u64 {
+    let guard = hold(request.fencing_token(true)).await;
+    let token = guard.lease().fencing_token().unwrap().get();
+    release(guard).await;
+    token
+}
+
+/// Loads the scripts of plain locks, so that each later request is one command.
+async fn warm_up(manager: &LockManager) {
+    let guard = hold(manager.lock("warm-up")).await;
+    manager.lock("warm-up").retry(1).backoff(brisk()).acquire().await.unwrap_err();
+    release(guard).await;
+}
+
+/// A server, a proxy before it, and an impatient lock manager behind that.
+async fn proxied() -> (Server, Proxy, LockManager) {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = impatient(&link.url()).await;
+    warm_up(&manager).await;
+    (server, link, manager)
+}

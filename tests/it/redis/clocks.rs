@@ -1,0 +1,52 @@
+//! Wall clocks that jump, in a client and in a server.
+
+use distlock::store::{Acquired, Lock, LockMode, Renewed};
+use harness::faketime::FakeClock;
+
+use super::*;
+
+/// A role: holds a lock of each mode, and reports its wall clock for each line of input.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn hold_all_modes(arguments: &[&str]) {
+    let manager = connect(arguments[0]).await;
+    let guards = join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(SHORT)))).await;
+    for _ in std::io::stdin().lines() {
+        assert!(guards.iter().all(|guard| guard.lease().is_held() && guard.lease().remaining() <= SHORT));
+        emit("time", std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
+    }
+}
+
+#[tokio::test]
+async fn a_client_clock_changes_no_lease() {
+    let (server, clock) = (Server::start().await, FakeClock::new());
+    let environment = clock.environment();
+    let environment: Vec<_> = environment.iter().map(|(name, value)| (*name, value.as_str())).collect();
+    let child = Child::spawn_with("clocks: hold", &[&server.url()], &environment).await;
+    for offset in [-3_600, 3_600, 0] {
+        clock.jump_to(offset);
+        child.say("");
+        let theirs: i64 = child.event("time").await.parse().unwrap();
+        assert!((theirs - offset).abs_diff(time(&server).await / 1_000) < 600, "the clock didn't jump");
+        join_all(Mode::ALL.map(|mode| format!("{mode:?}")).iter().map(async |key| {
+            until_renewed(&server, key).await;
+            assert!(server.pttl(&redis_key(key)).await < 60_000);
+        }))
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_follows_a_server_clock_that_was_set_back() {
+    let clock = FakeClock::new();
+    let server = Server::options().clock(&clock).start().await;
+    let manager = owned(&server, "one").await;
+    for (hours, mode) in (1..).zip([LockMode::Exclusive, LockMode::Read, LockMode::Permits(2)]) {
+        let mut lock = Lock::new("k", "00000000-0000-4000-8000-000000000000", SHORT);
+        (lock.mode, lock.timeout) = (mode, LONG);
+        assert!(matches!(manager.store().acquire(&[lock]).await.unwrap(), Acquired::Granted(_)));
+        clock.jump_to(-3_600 * hours);
+        manager.store().renew(&[lock], &|_, answer| assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}")).await;
+        // By the old clock, it would last for an hour.
+        cycle(&manager, "k").await;
+    }
+}

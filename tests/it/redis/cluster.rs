@@ -1,0 +1,114 @@
+//! Discovery and routing in a cluster.
+
+mod failover;
+mod links;
+mod slots;
+
+use futures_util::StreamExt;
+
+use super::*;
+
+/// A cluster whose other nodes go on while one is down.
+async fn partial(replicas: usize) -> Cluster {
+    Cluster::start_with(3, replicas, Server::options().directive("cluster-require-full-coverage", "no")).await
+}
+
+/// One key on each primary.
+async fn spread(cluster: &Cluster) -> Vec<String> {
+    join_all((0..3).map(|home| cluster.key_at(home))).await
+}
+
+#[tokio::test]
+async fn any_node_leads_to_the_others() {
+    let cluster = Cluster::start(3, 1).await;
+    for (seed, query) in [(0, ""), (3, "?protocol=resp2")] {
+        let manager = connect(&format!("redis-cluster://{}{query}", cluster.nodes[seed].address())).await;
+        for home in 0..3 {
+            let key = cluster.key_at(home).await;
+            let guard = manager.lock(&key).acquire().await.unwrap();
+            assert!(cluster.nodes[home].exists(&redis_key(&key)).await);
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_dead_or_plain_seed_is_named() {
+    let server = Server::start().await;
+    let error = async || builder(format!("redis-cluster://{}", server.address())).build().await.unwrap_err();
+    let plain = error().await;
+    assert!(!plain.is_transient() && plain.to_string().contains("cluster support disabled"), "{plain}");
+    server.kill();
+    let dead = error().await;
+    assert!(dead.is_transient() && dead.to_string().contains(&server.address()), "{dead}");
+}
+
+/// A manager subscribes on one node, and the lock may be on any.
+#[tokio::test]
+async fn notifications_cross_nodes() {
+    let cluster = Cluster::start(3, 0).await;
+    let (holder, waiter) = (connect(&cluster.url()).await, connect(&cluster.url()).await);
+    for home in 0..3 {
+        let key = cluster.key_at(home).await;
+        let guard = holder.lock(&key).acquire().await.unwrap();
+        let waiting = tokio::spawn(waiter.lock(&key).wait(FOR_EVER).acquire());
+        until_waiters(&cluster.nodes[home], &key, 1).await;
+        // What the manager hears, this connection hears, too.
+        let (node, channel) = subscription(&cluster, &[]).await;
+        let client = redis::Client::open(cluster.nodes[node].url()).unwrap();
+        let mut heard = client.get_async_pubsub().await.unwrap();
+        heard.subscribe(channel).await.unwrap();
+        guard.release().await.unwrap();
+        let message = soon("the notification", heard.on_message().next()).await.unwrap();
+        let next = waiting.await.unwrap().unwrap();
+        assert_eq!(message.get_payload::<String>().unwrap(), next.lease().token().to_string());
+        next.release().await.unwrap();
+    }
+}
+
+#[rstest]
+#[tokio::test]
+async fn the_subscription_leaves_a_node_that_is(#[values("dead", "frozen", "without slots")] fault: &str) {
+    let cluster = partial(0).await;
+    let manager = impatient(&cluster.url()).await;
+    let _guard = hold(manager.lock("k")).await;
+    tokio::spawn(manager.lock("k").wait(FOR_EVER).acquire());
+    let (node, channel) = subscription(&cluster, &[]).await;
+    match fault {
+        "dead" => cluster.nodes[node].kill(),
+        "frozen" => cluster.nodes[node].freeze(),
+        _ => cluster.hand_over_slots(node, (node + 1) % 3).await,
+    }
+    assert_eq!(subscription(&cluster, &[node]).await.1, channel);
+}
+
+/// Waits until the only manager that waits has subscribed on one of the nodes, and returns which and to what.
+async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
+    let found = async {
+        loop {
+            for (at, node) in cluster.nodes.iter().enumerate().filter(|(at, _)| !except.contains(at)) {
+                if let [channel] = channels(node).await.as_slice() {
+                    return (at, channel.clone());
+                }
+            }
+            sleep(Duration::from_millis(50)).await; // The pause between two looks.
+        }
+    };
+    soon("the manager to subscribe", found).await
+}
+
+/// Behind a translation of addresses, say, where the address that a node has cannot be reached.
+#[tokio::test]
+async fn announced_host_names_are_used() {
+    let options =
+        Server::options().directive("cluster-enabled", "yes").directive("cluster-port", &free_port().to_string());
+    let options =
+        options.directive("cluster-announce-ip", "127.0.0.9").directive("cluster-announce-hostname", "localhost");
+    let node = options.directive("cluster-preferred-endpoint-type", "hostname").start().await;
+    node.query::<()>(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(0).arg(16_383)).await.unwrap();
+    let whole =
+        || async { node.query::<String>(cmd("CLUSTER").arg("INFO")).await.unwrap().contains("cluster_state:ok\r") };
+    eventually("the cluster of one node", whole).await;
+    let manager = connect(&format!("redis-cluster://{}", node.address())).await;
+    manager.lock("k").wait(FOR_EVER).acquire().await.unwrap().release().await.unwrap();
+}

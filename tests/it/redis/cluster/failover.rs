@@ -1,0 +1,129 @@
+//! Nodes that die, freeze and come back.
+
+use super::*;
+
+/// Longer than a failover.
+const LEASE: Duration = Duration::from_secs(30);
+
+async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
+    cluster.be_impatient().await;
+    match fall {
+        Fall::Killed => cluster.nodes[0].kill(),
+        Fall::Frozen => cluster.nodes[0].freeze(),
+        Fall::Commanded => cluster.nodes[3].query::<()>(cmd("CLUSTER").arg("FAILOVER")).await.unwrap(),
+    }
+    cluster.successor(0).await
+}
+
+#[rstest]
+#[tokio::test]
+async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] how: Fall) {
+    let cluster = partial(1).await;
+    let (keys, manager) = (cluster.keys_at(0, 2).await, impatient(&cluster.url()).await);
+    let idle = impatient(&cluster.url()).await;
+    cycle(&idle, &keys[1]).await;
+    let call = Call::holding(&manager, &keys[0], LEASE).await;
+    let mut contenders = Contenders::start(&cluster.url(), &keys[0]).await;
+    cluster.replicated(0).await;
+    let successor = fall(&cluster, how).await;
+    until_renewed(successor, &keys[0]).await;
+    assert_eq!(contenders.turns(), 0, "two holders at once");
+    call.finished().await.unwrap();
+    contenders.take_turns(5).await;
+    if how == Fall::Frozen {
+        // No lock manager trusts an older view of the cluster.
+        sleep(Duration::from_secs(3)).await;
+        cluster.nodes[0].thaw();
+    }
+    let _guard = hold(idle.lock(&keys[1])).await;
+    assert!(successor.exists(&redis_key(&keys[1])).await, "the old primary was written to");
+}
+
+#[tokio::test]
+async fn a_frozen_node_costs_only_its_own_locks() {
+    let cluster = partial(0).await;
+    let (keys, manager) = (spread(&cluster).await, impatient(&cluster.url()).await);
+    let mut calls = join_all(keys.iter().map(|key| Call::holding(&manager, key, SHORT))).await;
+    cluster.nodes[0].freeze();
+    assert_eq!(calls.remove(0).ended().await.unwrap_err().lost(), LostReason::Expired);
+    until_renewed(&cluster.nodes[1], &keys[1]).await;
+    for call in calls {
+        call.finished().await.unwrap();
+    }
+    cycle(&impatient(&cluster.url()).await, &keys[1]).await;
+    cluster.nodes[0].thaw();
+    cycle(&manager, &keys[0]).await;
+}
+
+/// Where a node is missing, and the others are told to do nothing without it.
+#[tokio::test]
+async fn clusterdown_is_transient() {
+    let cluster = Cluster::start(3, 0).await;
+    let manager = impatient(&cluster.url()).await;
+    let key = cluster.key_at(1).await;
+    cluster.be_impatient().await;
+    cluster.nodes[0].kill();
+    let told = || async {
+        let refused = manager.lock(&key).acquire().await.err();
+        refused.is_some_and(|error| error.is_transient() && error.to_string().contains("CLUSTERDOWN"))
+    };
+    eventually("the cluster to be told to be down", told).await;
+    cluster.nodes[0].restart().await;
+    cycle(&manager, &key).await;
+    let key = cluster.key_at(0).await;
+    cycle(&manager, &key).await;
+}
+
+/// Two locks are held already and the third comes. The request for all of them meets a node that is silent for a moment.
+#[tokio::test]
+async fn a_multi_key_wait_survives_a_frozen_node() {
+    let cluster = Cluster::start(3, 0).await;
+    let (holder, caller, rival) =
+        (impatient(&cluster.url()).await, impatient(&cluster.url()).await, impatient(&cluster.url()).await);
+    let mut keys = Vec::new();
+    // One on each node, in the order in which they are taken.
+    for (home, name) in ["a", "b", "c"].into_iter().enumerate() {
+        let mut names = (0..).map(|n| format!("{name}{n}"));
+        loop {
+            let key = names.next().unwrap();
+            if cluster.home(&key).await == home {
+                keys.push(key);
+                break;
+            }
+        }
+    }
+    let held = hold(holder.lock(&keys[2])).await;
+    let call = tokio::spawn(caller.lock_all(&keys).wait(LONG).acquire());
+    let has_queue = async |node: usize| cluster.nodes[node].exists(&format!("{}:line", redis_key(&keys[node]))).await;
+    // The first attempt gives the first two locks back. Once the caller queues for the third one, it keeps them.
+    eventually("the caller to queue for the third lock", || has_queue(2)).await;
+    let rival = tokio::spawn(rival.lock(&keys[0]).wait(LONG).acquire());
+    eventually("the rival to queue for the first lock", || has_queue(0)).await;
+    cluster.nodes[1].freeze();
+    release(held).await;
+    // Longer than a command may take.
+    sleep(Duration::from_millis(1500)).await;
+    cluster.nodes[1].thaw();
+    // Either may be the first now.
+    let release = async |call: JoinHandle<Result<LockGuard, LockError>>| {
+        drop(call.await.unwrap().unwrap());
+    };
+    tokio::join!(release(call), release(rival));
+}
+
+#[tokio::test]
+async fn failed_requests_share_one_discovery() {
+    let cluster = Cluster::start(3, 0).await;
+    let manager = impatient(&cluster.url()).await;
+    let guards = join_all((0..200).map(|key| hold(manager.lock(key.to_string())))).await;
+    let discoveries = async || cluster.nodes[0].calls().await["cluster|nodes"];
+    let (before, begin) = (discoveries().await, Instant::now());
+    cluster.nodes.iter().for_each(Server::freeze);
+    // Until the view of the cluster is out of date.
+    sleep(Duration::from_secs(4)).await;
+    let released = soon("the timeouts", join_all(guards.into_iter().map(LockGuard::release))).await;
+    assert!(released.iter().all(|outcome| outcome.as_ref().is_err_and(LockError::is_transient)));
+    cluster.nodes.iter().for_each(Server::thaw);
+    eventually("the releases", async || cluster.dbsize().await == 0).await;
+    assert!(discoveries().await - before < 8 * begin.elapsed().as_secs());
+}

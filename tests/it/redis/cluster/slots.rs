@@ -1,0 +1,260 @@
+//! Slot migrations, and nodes that join or leave.
+
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
+
+use super::*;
+
+/// All that belongs to a lock is in one slot, other keys have other names, and the library knows the slots as the server
+/// does: nobody was sent elsewhere.
+#[tokio::test]
+async fn all_names_of_a_lock_share_its_slot() {
+    let cluster = Cluster::start(3, 0).await;
+    let manager = connect(&cluster.url()).await;
+    let (mut runner, keys) = (TestRunner::deterministic(), "[{}:a%]{1,12}");
+    let mut known = std::collections::BTreeSet::new();
+    while known.len() < 200 {
+        known.insert(keys.new_tree(&mut runner).unwrap().current());
+    }
+    let mut guards = Vec::new();
+    for key in &known {
+        guards.push(manager.lock(key).fencing_token(true).acquire().await.unwrap());
+    }
+    assert_eq!(cluster.dbsize().await, 400, "each has a lock and a last fencing token, and none shares them");
+    for node in &cluster.nodes {
+        let names = node.keys().await;
+        for lock in names.iter().filter(|name| !name.ends_with("}:fence")) {
+            let fence = format!("{lock}:fence");
+            assert!(names.contains(&fence), "{fence} is not where its lock is");
+        }
+        let errors = node.info("errorstats").await.unwrap();
+        assert!(!errors.contains("MOVED"), "{errors}");
+    }
+    for guard in guards {
+        guard.release().await.unwrap();
+    }
+}
+
+/// A key whose slot moves from the first node to the second.
+struct Halfway {
+    cluster: Cluster,
+    manager: LockManager,
+    key: String,
+    slot: u16,
+}
+
+impl Halfway {
+    async fn new() -> Self {
+        let cluster = Cluster::start(3, 0).await;
+        let manager = impatient(&cluster.url()).await;
+        let key = cluster.key_at(0).await;
+        let slot = cluster.slot(&key).await;
+        Self { cluster, manager, key, slot }
+    }
+
+    async fn begin(&self) {
+        self.cluster.begin_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+    }
+
+    async fn move_keys(&self) {
+        self.cluster.move_keys(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+    }
+
+    async fn end(&self) {
+        self.cluster.end_move(self.slot, &self.cluster.nodes[0], &self.cluster.nodes[1]).await;
+    }
+
+    /// Whether the lock is there. On the way, a node says of what it doesn't have where else to ask.
+    async fn stands(&self, node: usize) -> bool {
+        let exists = cmd("EXISTS").arg(redis_key(&self.key)).clone();
+        self.cluster.nodes[node].query(&exists).await.unwrap_or(false)
+    }
+
+    /// What the other node says, which has to be asked in a special way for what is not quite its own yet.
+    async fn asking_pttl(&self) -> i64 {
+        let mut questions = redis::pipe();
+        questions.cmd("ASKING").ignore().cmd("PTTL").arg(redis_key(&self.key));
+        let client = redis::Client::open(self.cluster.nodes[1].url()).unwrap();
+        let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+        questions.query_async::<(i64,)>(&mut connection).await.unwrap().0
+    }
+
+    async fn stands_at_the_other(&self) -> bool {
+        self.asking_pttl().await > 0
+    }
+}
+
+#[rstest]
+#[tokio::test]
+async fn a_lock_is_renewed_and_released_on_either_side(
+    #[values(Plain, Permits(2))] mode: Mode,
+    #[values(false, true)] is_moved: bool,
+) {
+    let halfway = Halfway::new().await;
+    let guard = hold(mode.lock(&halfway.manager, &halfway.key).ttl(SHORT)).await;
+    halfway.begin().await;
+    if is_moved {
+        halfway.move_keys().await;
+    }
+    // Only renewals keep the lock for so long.
+    sleep(SHORT).await;
+    assert_eq!((halfway.stands(0).await, halfway.stands_at_the_other().await), (!is_moved, is_moved));
+    halfway.manager.lock(&halfway.key).acquire().await.unwrap_err();
+    release(guard).await;
+    assert!(!halfway.stands(0).await && !halfway.stands_at_the_other().await);
+}
+
+#[tokio::test]
+async fn a_free_lock_is_set_on_the_target() {
+    let halfway = Halfway::new().await;
+    halfway.begin().await;
+    let _guard = hold(halfway.manager.lock_all([&halfway.key, "other"])).await;
+    assert!(halfway.stands_at_the_other().await);
+}
+
+/// The scripts of waiters are about several keys, which a server takes only where all of them are. So they stand still while
+/// a slot is on its way, and go on behind it. A release does not wait for that.
+#[tokio::test]
+async fn waiters_resume_after_the_migration() {
+    let halfway = Halfway::new().await;
+    let call = Call::holding(&halfway.manager, &halfway.key, FOR_EVER).await;
+    halfway.begin().await;
+    let other = connect(&halfway.cluster.url()).await;
+    let waiting = tokio::spawn(other.lock(&halfway.key).fencing_token(true).wait(FOR_EVER).acquire());
+    let told = || async { halfway.cluster.nodes[0].info("errorstats").await.unwrap().contains("TRYAGAIN") };
+    eventually("the waiter to be told to try again", told).await;
+    call.finished().await.unwrap();
+    assert!(!halfway.stands(0).await, "the release waited for the slot");
+    halfway.end().await;
+    let guard = waiting.await.unwrap().unwrap();
+    assert!(halfway.stands(1).await);
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_fenced_call_names_the_migration() {
+    let halfway = Halfway::new().await;
+    let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
+    halfway.begin().await;
+    let is_named = |error: LockError| error.is_transient() && error.to_string().contains("on its way from one node");
+    eventually("the error", async || is_named(request().acquire().await.unwrap_err())).await;
+    halfway.end().await;
+    drop(hold(request()).await);
+}
+
+#[tokio::test]
+async fn a_result_is_saved_after_the_migration() {
+    let halfway = Halfway::new().await;
+    let paid = halfway.manager.lock(&halfway.key).ttl(SHORT).wait(LONG).idempotent(FOR_EVER).run(async {
+        halfway.begin().await;
+        Ok::<_, LockError>(1)
+    });
+    assert_eq!(paid.await.unwrap(), 1);
+    until_renewed(&halfway.cluster.nodes[0], &halfway.key).await;
+    halfway.end().await;
+    assert_eq!(pay(connect(&halfway.cluster.url()).await.lock(&halfway.key).wait(LONG), 2).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_result_is_replayed_during_the_migration() {
+    let halfway = Halfway::new().await;
+    let request = || halfway.manager.lock(&halfway.key);
+    pay(request().wait(LONG), 1).await.unwrap();
+    halfway.begin().await;
+    for request in [request().retry(10), request().wait(LONG)] {
+        assert_eq!(pay(request, 2).await.unwrap(), 1);
+    }
+}
+
+/// As some tools do it: the old owner is told first, and for a moment each of the two names the other.
+#[tokio::test]
+async fn a_redirect_loop_is_retried() {
+    let halfway = Halfway::new().await;
+    let (from, to) = (&halfway.cluster.nodes[0], &halfway.cluster.nodes[1]);
+    let set = |id: String| cmd("CLUSTER").arg("SETSLOT").arg(halfway.slot).arg("NODE").arg(id).clone();
+    let id: String = to.query(cmd("CLUSTER").arg("MYID")).await.unwrap();
+    let manager = connect(&halfway.cluster.url()).await;
+    halfway.begin().await;
+    from.query::<()>(&set(id.clone())).await.unwrap();
+    let call = tokio::spawn(manager.lock(&halfway.key).acquire());
+    let sent_away = || async { to.info("errorstats").await.unwrap().contains("MOVED") };
+    eventually("the call to be sent to and fro", sent_away).await;
+    to.query::<()>(&set(id)).await.unwrap();
+    call.await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// It has had a slot, has given it back, and has joined another cluster with higher epochs, as `redis-cli --cluster del-node`
+/// and `add-node` do it. What it knows now has nothing to do with us.
+#[tokio::test]
+async fn a_node_of_another_cluster_is_ignored() {
+    let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);
+    cluster.add().await;
+    let manager = connect(&format!("redis-cluster://{}", cluster.nodes[0].address())).await;
+    let (leaver, key) = (&cluster.nodes[3], cluster.key_at(0).await);
+    let slot = cluster.slot(&key).await;
+    // It is to stay a primary, though it has no slots in the end.
+    leaver.config("cluster-allow-replica-migration", "no").await;
+    cluster.move_slot(slot, &cluster.nodes[0], leaver).await;
+    manager.lock(&key).acquire().await.unwrap().release().await.unwrap();
+    cluster.move_slot(slot, leaver, &cluster.nodes[0]).await;
+    manager.lock(&key).acquire().await.unwrap().release().await.unwrap();
+    let id: String = leaver.query(cmd("CLUSTER").arg("MYID")).await.unwrap();
+    for node in &cluster.nodes[..3] {
+        node.query::<()>(cmd("CLUSTER").arg("FORGET").arg(&id)).await.unwrap();
+    }
+    leaver.query::<()>(cmd("CLUSTER").arg("RESET").arg("HARD")).await.unwrap();
+    for node in &others.nodes {
+        // Each makes an epoch that is higher than all others', unless the node has the highest already.
+        for _ in 0..20 {
+            node.query::<redis::Value>(cmd("CLUSTER").arg("BUMPEPOCH")).await.unwrap();
+        }
+    }
+    others.meet(leaver).await;
+    let joined = || async {
+        leaver.query::<String>(cmd("CLUSTER").arg("INFO")).await.unwrap().contains("cluster_known_nodes:4\r")
+    };
+    eventually("the node to join the others", joined).await;
+    // Twice as long as nodes are asked again.
+    sleep(Duration::from_secs(2)).await;
+    let keys = [cluster.key_at(0).await, cluster.key_at(1).await, cluster.key_at(2).await];
+    let guard = manager.lock_all(&keys).acquire().await.unwrap();
+    for (home, key) in keys.iter().enumerate() {
+        assert!(cluster.nodes[home].exists(&redis_key(key)).await, "a lock went along");
+    }
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn mutual_exclusion_holds_during_migrations() {
+    let cluster = Cluster::start(3, 0).await;
+    let key = cluster.key_at(0).await;
+    let slot = cluster.slot(&key).await;
+    let mut contenders = Contenders::start(&cluster.url(), &key).await;
+    for round in 0..6 {
+        let (from, to) = (&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3]);
+        cluster.begin_move(slot, from, to).await;
+        // In the middle for a while, so that all kinds of requests meet it.
+        sleep(Duration::from_millis(200)).await;
+        cluster.move_keys(slot, from, to).await;
+        sleep(Duration::from_millis(200)).await; // Likewise.
+        cluster.end_move(slot, from, to).await;
+        contenders.take_turns(3).await;
+    }
+}
+
+#[tokio::test]
+async fn a_new_node_is_found() {
+    let mut cluster = Cluster::start(3, 0).await;
+    let manager = connect(&cluster.url()).await;
+    let key = cluster.key_at(0).await;
+
+    cluster.add().await;
+    let call = Call::holding(&manager, &key, SHORT).await;
+    let (slot, added) = (cluster.slot(&key).await, &cluster.nodes[3]);
+    cluster.move_slot(slot, &cluster.nodes[0], added).await;
+    until_renewed(added, &key).await;
+    call.finished().await.unwrap();
+    let guard = manager.lock(&key).acquire().await.unwrap();
+    assert!(added.exists(&redis_key(&key)).await);
+    guard.release().await.unwrap();
+}

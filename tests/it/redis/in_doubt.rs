@@ -1,0 +1,86 @@
+//! Requests without an answer, which may have set a lock or may set it later.
+
+use super::*;
+
+/// With one permit, a caller that didn't recognise its token would wait for itself.
+#[tokio::test]
+async fn a_retry_recognises_its_own_lock() {
+    let (server, link, manager) = proxied().await;
+    let cases = [Plain, Read, Permits(1)].into_iter().flat_map(|mode| [(mode, false), (mode, true)]);
+    for (round, (mode, waits)) in (1..).zip(cases) {
+        let request = |key| if waits { mode.lock(&manager, key).wait(LONG) } else { mode.lock(&manager, key) };
+        release(hold(request("loads the script")).await).await;
+        let key = format!("key-{round}");
+        link.arm(&key, 0, Trip::LoseReply(Duration::ZERO));
+        let guard = hold(request(&key)).await;
+        link.tripped(round).await;
+        assert!(mode == Plain || shares(&server, &key).await.len() == 1);
+        release(guard).await;
+    }
+    nothing_is_left(&server).await;
+}
+
+#[rstest]
+#[case::lost_reply(Trip::LoseReply(3 * TIMEOUT))]
+#[case::late_reply(Trip::LateReply(3 * TIMEOUT))]
+#[case::late_request(Trip::Late(3 * TIMEOUT))]
+#[case::late_after_reset(Trip::ResetThenLate(TIMEOUT))]
+#[tokio::test]
+async fn no_lock_is_left(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) {
+    let (server, link, manager) = proxied().await;
+    release(hold(mode.lock(&manager, "loads the script")).await).await;
+    let monitor = server.monitor().await;
+    link.arm("{k}", 0, trip);
+    // After a reset, the request is sent again and granted.
+    drop(mode.lock(&manager, "k").acquire().await);
+    link.tripped(1).await;
+    let write = if mode == Plain { "\"set\"" } else { "\"zadd\"" };
+    eventually("the request to arrive", async || monitor.count(&["{k}", write]).await > 0).await;
+    nothing_is_left(&server).await;
+}
+
+/// What the first request has set is released, and then the second sets it again.
+#[tokio::test]
+async fn two_requests_in_doubt_are_both_undone() {
+    let (server, link, manager) = proxied().await;
+    link.arm("{k}", 0, Trip::LoseReply(TIMEOUT / 2));
+    let call = tokio::spawn(hold(manager.lock("k")));
+    link.tripped(1).await;
+    link.arm("{k}", 0, Trip::ResetThenLate(TIMEOUT));
+    drop(call.await.unwrap());
+    link.tripped(2).await;
+    nothing_is_left(&server).await;
+}
+
+/// The waiter's release overtakes its heartbeat, and finds a position in the queue or a lock that was handed over.
+#[rstest]
+#[tokio::test]
+async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool) {
+    let (server, link, manager) = proxied().await;
+    let guard = hold(connect(&server.url()).await.lock("k")).await;
+    let waiter = tokio::spawn(manager.lock("k").wait(LONG).acquire());
+    until_waiters(&server, "k", 1).await;
+    link.arm("{k}", 0, Trip::Late(2 * TIMEOUT));
+    link.tripped(1).await;
+    if !is_handed_over {
+        waiter.abort();
+        until_waiters(&server, "k", 0).await;
+    }
+    guard.release().await.unwrap();
+    waiter.abort();
+    drop(waiter.await);
+    // Until the heartbeat arrives.
+    sleep(2 * TIMEOUT).await;
+    nothing_is_left(&server).await;
+}
+
+#[tokio::test]
+async fn a_late_request_does_not_shorten_the_next_lease() {
+    let (server, link, manager) = proxied().await;
+    link.arm("{k}", 0, Trip::Late(TIMEOUT));
+    drop(manager.lock("k").ttl(Duration::from_millis(200)).wait(Duration::from_millis(1)).acquire().await);
+    let _guard = manager.lock("k").wait(LONG).acquire().await.unwrap();
+    // Until the late request arrives.
+    sleep(TIMEOUT).await;
+    assert!(server.pttl(&redis_key("k")).await > 10_000);
+}

@@ -1,0 +1,114 @@
+//! Valkey 9 and Redis 8, which compare and delete, or compare and set, in one command.
+
+use super::*;
+
+/// How often clients have called a command, and how often the server has refused it.
+async fn calls(server: &Server, command: &str) -> (u64, u64) {
+    let stats = server.info("commandstats").await.unwrap();
+    let line = stats.lines().find(|line| line.starts_with(&format!("cmdstat_{command}:"))).unwrap_or_default();
+    let field = |name: &str| {
+        let value = line.split([':', ',']).find_map(|field| field.strip_prefix(name));
+        value.map_or(0, |value| value.parse().unwrap())
+    };
+    (field("calls="), field("rejected_calls="))
+}
+
+async fn take_and_free(server: &Server, url: &str) {
+    let locks = connect(url).await;
+    for _ in 0..3 {
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        locks.lock("k").wait(LONG).acquire().await.unwrap().release().await.unwrap();
+    }
+    assert_eq!(server.get(&redis_key("k")).await, None);
+}
+
+#[rstest]
+#[case::valkey(Options::default().valkey())]
+#[case::redis_8(Options::default().redis_8())]
+#[tokio::test]
+async fn a_missing_key_pattern_is_named(#[case] options: Options) {
+    let server = options.user("locks on >password ~other:* &* +@all").start().await;
+    let locks = connect(&format!("redis://locks:password@{}", server.address())).await;
+    let error = locks.lock("k").acquire().await.unwrap_err().to_string();
+    assert!(error.contains("`~lock:*`"), "{error}");
+}
+
+#[rstest]
+#[case::valkey(Options::default().valkey(), "delifeq")]
+#[case::redis_8(Options::default().redis_8(), "delex")]
+#[tokio::test]
+async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: &str) {
+    let server = options.start().await;
+    take_and_free(&server, &server.url()).await;
+    assert_eq!(calls(&server, command).await, (6, 0));
+    assert_eq!(calls(&server, "evalsha").await, (0, 0));
+}
+
+/// A proxy may close a connection over which it gets a command that it doesn't know.
+#[tokio::test]
+async fn resp2_sends_no_hello() {
+    let server = Server::options().valkey().start().await;
+    take_and_free(&server, &format!("{}?protocol=resp2", server.url())).await;
+    assert_eq!(calls(&server, "hello").await, (0, 0));
+}
+
+#[tokio::test]
+async fn a_forbidden_command_falls_back_to_the_script() {
+    let user = Options::default().valkey().user("locks on >password ~* &* +@all -delifeq");
+    let server = user.start().await;
+    take_and_free(&server, &format!("redis://locks:password@{}", server.address())).await;
+    assert_eq!(calls(&server, "delifeq").await, (0, 1), "it is given up after one refusal");
+}
+
+async fn without_lua() -> Server {
+    let server = Server::options().valkey().directive("enable-module-command", "yes").start().await;
+    server.query::<()>(cmd("MODULE").arg("UNLOAD").arg("lua")).await.unwrap();
+    server
+}
+
+#[tokio::test]
+async fn missing_lua_is_logged() {
+    events::listen();
+    let server = without_lua().await;
+    connect(&server.url()).await;
+    checks::once(&server, distlock::ServerCheck::Scripts, "load its module for Lua");
+}
+
+#[tokio::test]
+async fn plain_locks_work_without_lua() {
+    let server = without_lua().await;
+    take_and_free(&server, &server.url()).await;
+    let locks = connect(&server.url()).await;
+    let call = Call::holding(&locks, "k", SHORT).await;
+    until_renewed(&server, "k").await;
+    // The second try has to know what the first one has left.
+    let retries = tokio::spawn(locks.lock("k").retry(1_000).backoff(brisk()).acquire());
+    call.finished().await.unwrap();
+    let guard = soon("the call with retry", retries).await.unwrap().unwrap();
+    let error = locks.lock("k").wait(LONG).acquire().await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("Lua"), "{error}");
+    guard.release().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_late_request_is_undone_without_lua() {
+    let server = without_lua().await;
+    let link = Proxy::start(&server).await;
+    let builder = builder(link.url()).command_timeout(TIMEOUT);
+    let locks = builder.build().await.unwrap();
+    link.arm(&redis_key("k"), 0, Trip::Late(TIMEOUT * 3 / 2));
+    drop(locks.lock("k").acquire().await);
+    eventually("the late request", async || calls(&server, "set").await.0 > 0).await;
+    eventually("its release", async || !server.exists(&redis_key("k")).await).await;
+}
+
+#[tokio::test]
+async fn a_reset_release_is_retried_without_lua() {
+    let server = without_lua().await;
+    let link = Proxy::start(&server).await;
+    let locks = connect(&link.url()).await;
+    let guard = locks.lock("k").acquire().await.unwrap();
+    link.arm(&redis_key("k"), 0, Trip::Reset);
+    guard.release().await.unwrap();
+    assert!(!server.exists(&redis_key("k")).await);
+}

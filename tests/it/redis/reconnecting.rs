@@ -1,0 +1,134 @@
+//! Connections that break, hang, or lead to a demoted server.
+
+use super::*;
+
+/// Over RESP3 the client hears of the close. Over RESP2 the next command finds out.
+#[rstest]
+#[tokio::test]
+async fn a_closed_idle_connection_costs_no_request(
+    #[values("", "?protocol=resp2")] query: &str,
+    #[values(0, 1)] acks: u32,
+) {
+    let servers = followed(acks as usize, Server::options()).await;
+    let manager = builder(format!("{}{query}", servers[0].url())).replica_acks(acks).build().await.unwrap();
+    for _ in 0..3 {
+        assert!(servers[0].kill_clients("normal").await > 0);
+        let guard = manager.lock("k").acquire().await.unwrap();
+        servers[0].kill_clients("normal").await;
+        guard.release().await.unwrap();
+        assert_eq!(servers[0].dbsize().await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_stuck_handshake_costs_no_lease() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = builder(link.url()).command_timeout(TIMEOUT).build().await.unwrap();
+    let _guard = hold(manager.lock("k").ttl(2 * SHORT)).await;
+    link.arm("hello", 0, Trip::Silence);
+    link.reset();
+    link.tripped(1).await;
+    until_renewed(&server, "k").await;
+}
+
+#[tokio::test]
+async fn cancelled_calls_do_not_cancel_a_reconnect() {
+    let (_server, link, manager) = proxied().await;
+    link.reset();
+    eventually("a call over a new connection", async || {
+        link.arm("hello", 0, Trip::Late(TIMEOUT * 3 / 5));
+        matches!(tokio::time::timeout(TIMEOUT * 2 / 5, manager.lock("k").acquire()).await, Ok(Ok(_)))
+    })
+    .await;
+}
+
+/// A failure to connect is cached for longer than these retries take.
+#[tokio::test]
+async fn one_failed_connect_does_not_use_up_all_retries() {
+    let (_server, link, manager) = proxied().await;
+    link.arm("hello", 0, Trip::Reset);
+    link.reset();
+    let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(4)).unwrap();
+    drop(manager.lock("k").retry(3).backoff(backoff).acquire().await.unwrap());
+}
+
+#[tokio::test]
+async fn a_release_does_not_wait_for_the_connect_timeout() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = builder(link.url()).connect_timeout(FOR_EVER).command_timeout(TIMEOUT).build().await.unwrap();
+    let call = Call::holding_to_return(&manager, "k", FOR_EVER, Ok(7)).await;
+    link.blackhole();
+    link.reset();
+    assert_eq!(call.finished().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn a_resent_script_gets_no_second_timeout() {
+    let (server, link, manager) = proxied().await;
+    let guard = hold(manager.lock("k")).await;
+    server.flush_scripts().await;
+    link.delay(Way::Replies, TIMEOUT * 4 / 5);
+    assert!(guard.release().await.unwrap_err().is_transient());
+}
+
+/// A server that is no master (READONLY) is met by few connections, as one that refuses them is.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_demoted_server_gets_no_connection_storm() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    server.readonly().await;
+    let before = server.connections_received().await;
+    let begin = Instant::now();
+    let mut callers = tokio::task::JoinSet::new();
+    for caller in 0..16 {
+        let manager = manager.clone();
+        callers.spawn(async move {
+            let mut calls = 0_u64;
+            while begin.elapsed() < Duration::from_secs(3) {
+                let request = manager.lock(format!("{caller}")).retry(3);
+                assert!(request.acquire().await.unwrap_err().is_transient());
+                calls += 1;
+            }
+            calls
+        });
+    }
+    let calls: u64 = callers.join_all().await.into_iter().sum();
+    let made = server.connections_received().await - before;
+    let seconds = begin.elapsed().as_secs() + 1;
+    // A server that refuses is asked at most every 25 ms.
+    assert!(made < 40 * seconds, "{made} connections in {seconds} s, for {calls} calls of 4 attempts");
+}
+
+#[tokio::test]
+async fn restarts_keep_the_login_and_the_database() {
+    let server = Server::options().user(&format!("{} +select", acl::documented_acl())).start().await;
+    let manager = connect(&format!("{}/3", acl::url(&server))).await;
+    for _ in 0..3 {
+        server.restart().await;
+        let _guards = join_all((0..50).map(|key| hold(manager.lock(key.to_string())))).await;
+        assert!(server.connections_received().await < 25, "the calls share a connection");
+        assert!(server.info("keyspace").await.unwrap().contains("db3:keys=50,"));
+    }
+}
+
+/// A failover as a managed Redis makes it: the primary becomes a replica with its connections open, and the name leads to
+/// the replica that was promoted, which has the lock.
+#[tokio::test]
+async fn a_lease_follows_a_dns_failover() {
+    let (old, new) = (Server::start().await, Server::start().await);
+    let name = Proxy::start(&old).await;
+    let manager = connect(&name.url()).await;
+    let call = Call::holding(&manager, "k", SHORT).await;
+    let value = old.get(&redis_key("k")).await.unwrap();
+    new.set_for(&redis_key("k"), &value, SHORT).await;
+    name.lead_to(&new);
+    old.readonly().await;
+    until_renewed(&new, "k").await;
+    let guard = manager.lock("another").retry(100).backoff(brisk()).acquire().await.unwrap();
+    assert!(new.exists(&redis_key("another")).await, "a lock was taken elsewhere");
+    guard.release().await.unwrap();
+    call.finished().await.unwrap();
+    assert!(!new.exists(&redis_key("k")).await);
+}

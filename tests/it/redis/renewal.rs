@@ -1,0 +1,97 @@
+//! Renewals in batches, and over connections that fail.
+
+use super::*;
+
+/// Enough locks for some to share a batch.
+async fn take(manager: &LockManager, prefix: &str, ttl: Duration) -> Vec<LockGuard> {
+    join_all((0..50).map(|number| hold(manager.lock(format!("{prefix}{number}")).ttl(ttl)))).await
+}
+
+async fn assert_renewed(guards: &[LockGuard]) {
+    // Only renewals keep the leases for so long.
+    sleep(SHORT).await;
+    assert!(guards.iter().all(|guard| guard.lease().is_held()));
+}
+
+#[rstest]
+#[case::reset(Trip::Reset)]
+#[case::silence(Trip::Silence)]
+#[case::lost_reply(Trip::LoseReply(Duration::ZERO))]
+#[tokio::test]
+async fn a_failed_renewal_is_retried(#[case] trip: Trip) {
+    let (server, link, manager) = proxied().await;
+    let _guard = hold(manager.lock("k").ttl(2 * SHORT)).await;
+    link.arm("{k}", 0, trip);
+    link.tripped(1).await;
+    until_renewed(&server, "k").await;
+}
+
+#[tokio::test]
+async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let (mut guards, longer) = tokio::join!(take(&manager, "k", SHORT), take(&manager, "l", SHORT + SHORT / 100));
+    let monitor = server.monitor().await;
+    server.del(&redis_key("k0")).await;
+    server.del(&redis_key("k1")).await;
+    server.query::<()>(cmd("HSET").arg(redis_key("k1")).arg("field").arg("value")).await.unwrap();
+    for guard in guards.drain(..2) {
+        assert_eq!(guard.lease().lost().await, LostReason::Gone);
+    }
+    guards.extend(longer);
+    assert_renewed(&guards).await;
+    assert!(monitor.count(&["evalsha"]).await * 2 < monitor.count(&["\"pexpire\""]).await);
+    for guard in &guards {
+        let renewals = monitor.lines_with(&["\"pexpire\"", &redis_key(guard.lease().key())]).await;
+        assert!(renewals[0].contains(&format!("\"{}\"", guard.ttl().as_millis())), "{renewals:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_closure_keeps_its_lock_renewed() {
+    let (server, (_end, ended)) = (Server::start().await, std::sync::mpsc::channel::<()>());
+    let guard = hold(connect(&server.url()).await.lock("k").ttl(SHORT)).await;
+    drop(guard.lease().spawn_blocking(move || ended.recv()));
+    guard.release().await.unwrap();
+    until_renewed(&server, "k").await;
+}
+
+/// Redis checks the ACL for all keys of a script before it runs it.
+#[tokio::test]
+async fn a_forbidden_key_does_not_fail_its_batch() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let (_forbidden, guards) = tokio::join!(take(&manager, "other", SHORT), take(&manager, "k", SHORT));
+    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "resetkeys", "~lock:{k*"])).await.unwrap();
+    assert_renewed(&guards).await;
+}
+
+#[tokio::test]
+async fn a_forbidden_command_is_no_loss() {
+    let server = Server::start().await;
+    let guards = take(&connect(&server.url()).await, "k", SHORT).await;
+    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-get"])).await.unwrap();
+    let refused = async || !server.query::<Vec<redis::Value>>(cmd("ACL").arg("LOG")).await.unwrap().is_empty();
+    eventually("a refused renewal", refused).await;
+    server.query::<()>(cmd("ACL").arg(&["SETUSER", "default", "+get"])).await.unwrap();
+    assert_renewed(&guards).await;
+}
+
+#[tokio::test]
+async fn crossslot_splits_the_batch() {
+    let cluster = Cluster::start(1, 0).await;
+    let guards = take(&connect(&cluster.nodes[0].url()).await, "k", SHORT).await;
+    assert_renewed(&guards).await;
+}
+
+#[tokio::test]
+async fn a_restart_without_data_loses_all_locks() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let guards = join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT)))).await;
+    server.restart().await;
+    for guard in &guards {
+        assert_eq!(guard.lease().lost().await, LostReason::Gone);
+    }
+    assert_eq!(server.dbsize().await, 0, "a lost lock was taken again");
+}

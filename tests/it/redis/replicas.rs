@@ -1,0 +1,195 @@
+//! `replica_acks`: locks and results count once enough replicas have them.
+
+use super::*;
+
+async fn with_a_replica() -> (Server, Server) {
+    let [primary, replica] = followed(1, Server::options()).await.try_into().ok().unwrap();
+    (primary, replica)
+}
+
+fn acks(url: &str, replicas: u32) -> LockManagerBuilder {
+    builder(url).replica_acks(replicas)
+}
+
+/// How often the server was told to wait for replicas.
+async fn waits(server: &Server) -> u64 {
+    server.calls().await.get("wait").copied().unwrap_or(0)
+}
+
+/// Requires an error that passes and that says these things.
+fn passes_and_says(error: &LockError, parts: &[&str]) {
+    let text = error.to_string();
+    assert!(error.is_transient(), "it passes: {text}");
+    assert!(parts.iter().all(|part| text.contains(part)), "{parts:?}? {text}");
+}
+
+/// Returns when the primary waits for its replica, as it goes on doing.
+async fn stuck(primary: &Server, manager: &LockManager, key: &str) -> JoinHandle<Result<(), LockError>> {
+    let request = manager.lock(key);
+    let call = tokio::spawn(async move { request.acquire().await?.release().await });
+    let blocked = || async { primary.info("clients").await.unwrap().contains("blocked_clients:1\r") };
+    eventually("the server to wait", blocked).await;
+    call
+}
+
+#[tokio::test]
+async fn locks_and_results_are_on_the_replica() {
+    let (primary, replica) = with_a_replica().await;
+    cycle(&connect(&primary.url()).await, "k").await;
+    assert_eq!(waits(&primary).await, 0, "nobody asked for it");
+    let manager = acks(&primary.url(), 1).build().await.unwrap();
+    for (count, mode) in (1..).zip(Mode::ALL) {
+        let guard = mode.of(manager.lock_all(["a", "b", "c"])).acquire().await.unwrap();
+        assert_eq!((waits(&primary).await, replica.dbsize().await), (count, 3));
+        guard.release().await.unwrap();
+    }
+    pay(manager.lock("k"), 1).await.unwrap();
+    assert!(replica.exists(&result_of("k")).await);
+}
+
+#[rstest]
+#[case::frozen(Server::freeze, 1, "0 of 1 replicas")]
+#[case::dead(Server::kill, 1, "0 of 1 replicas")]
+#[case::too_few(Server::thaw, 2, "1 of 2 replicas")]
+#[tokio::test]
+async fn an_unconfirmed_lock_is_released(#[case] fault: fn(&Server), #[case] needed: u32, #[case] text: &str) {
+    let (primary, replica) = with_a_replica().await;
+    let manager = acks(&primary.url(), needed).command_timeout(TIMEOUT).build().await.unwrap();
+    fault(&replica);
+    // A slow primary doesn't say in time how many replicas have answered.
+    eventually(text, async || manager.lock("k").acquire().await.unwrap_err().to_string().contains(text)).await;
+    let reader = hold(Read.lock(&connect(&primary.url()).await, "r")).await;
+    for request in [manager.lock_all(["a", "b"]), manager.lock("w").wait(2 * TIMEOUT), Read.lock(&manager, "r")] {
+        passes_and_says(&request.acquire().await.unwrap_err(), &[]);
+    }
+    reader.release().await.unwrap();
+    nothing_is_left(&primary).await;
+}
+
+#[tokio::test]
+async fn a_pending_wait_blocks_no_other_request() {
+    let (primary, replica) = with_a_replica().await;
+    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    let call = Call::holding(&manager, "renewed", SHORT).await;
+    let released = manager.lock("released").acquire().await.unwrap();
+    replica.freeze();
+    let waiting = stuck(&primary, &manager, "k").await;
+    until_renewed(&primary, "renewed").await;
+    soon("a release", released.release()).await.unwrap();
+    let busy = soon("a refusal", manager.lock("renewed").acquire()).await;
+    assert!(busy.unwrap_err().is_busy());
+    assert!(!waiting.is_finished());
+    replica.thaw();
+    soon("the lock", waiting).await.unwrap().unwrap();
+    call.finished().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_call_leaves_no_lock() {
+    let (primary, replica) = with_a_replica().await;
+    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    warm_up(&manager).await;
+    replica.freeze();
+    let call = stuck(&primary, &manager, "k").await;
+    assert!(primary.exists(&redis_key("k")).await);
+    call.abort();
+    is_freed(&primary, "k").await;
+}
+
+#[tokio::test]
+async fn a_lost_confirmation_is_retried() {
+    let (primary, _replica) = with_a_replica().await;
+    let link = Proxy::start(&primary).await;
+    let manager = acks(&link.url(), 1).build().await.unwrap();
+    for trip in [Trip::LoseReply(Duration::ZERO), Trip::Reset] {
+        manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+        link.arm("WAIT", 0, trip);
+        manager.lock("k").acquire().await.unwrap().release().await.unwrap();
+        is_freed(&primary, "k").await;
+    }
+}
+
+#[tokio::test]
+async fn a_handed_over_lock_is_confirmed() {
+    let (primary, replica) = with_a_replica().await;
+    let manager = || acks(&primary.url(), 1).command_timeout(Duration::from_secs(1)).build();
+    let (holder, waiter) = (manager().await.unwrap(), manager().await.unwrap());
+    let held = hold(holder.lock("k")).await;
+    let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
+    until_waiters(&primary, "k", 1).await;
+    replica.freeze();
+    let before = waits(&primary).await;
+    drop(held);
+    eventually("two turns in vain", || async { waits(&primary).await >= before + 2 }).await;
+    assert!(!waiting.is_finished());
+    replica.thaw();
+    let guard = soon("the waiter", waiting).await.unwrap().unwrap();
+    assert!(replica.exists(&redis_key("k")).await);
+    drop(guard);
+    is_freed(&primary, "k").await;
+}
+
+/// Each would take a round trip to the replica, one after another.
+#[tokio::test]
+async fn concurrent_locks_share_a_confirmation() {
+    let (primary, replica) = with_a_replica().await;
+    let manager = acks(&primary.url(), 1).command_timeout(LONG).build().await.unwrap();
+    replica.freeze();
+    let first = stuck(&primary, &manager, "first").await;
+    let before = waits(&primary).await;
+    let many: Vec<_> = (0..100)
+        .map(|n| {
+            let request = manager.lock(format!("{n}"));
+            tokio::spawn(async move { request.acquire().await })
+        })
+        .collect();
+    eventually("all to be granted", || async { primary.dbsize().await == 101 }).await;
+    // One of them is given up, and nobody waits for it.
+    many[50].abort();
+    replica.thaw();
+    soon("the first", first).await.unwrap().unwrap();
+    for (n, call) in many.into_iter().enumerate() {
+        if let Ok(guard) = soon("one of many", call).await {
+            let guard = guard.unwrap();
+            assert!(replica.exists(&redis_key(&format!("{n}"))).await, "{n}");
+            guard.release().await.unwrap();
+        }
+    }
+    let rounds = waits(&primary).await - before;
+    assert!(rounds < 50, "{rounds} rounds for 100 locks");
+    is_freed(&primary, "50").await;
+}
+
+#[tokio::test]
+async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
+    let (primary, replica) = with_a_replica().await;
+    let manager = async || acks(&primary.url(), 1).command_timeout(TIMEOUT).build().await.unwrap();
+    let (locks, other) = (manager().await, manager().await);
+    let paid = locks.lock("k").wait(LONG).idempotent(FOR_EVER).run(async {
+        replica.freeze();
+        Ok::<_, LockError>(7)
+    });
+    assert_eq!(paid.await.unwrap(), 7);
+    eventually("the result", async || primary.exists(&result_of("k")).await).await;
+    passes_and_says(&pay(other.lock("k"), 8).await.unwrap_err(), &[&primary.address()]);
+    assert!(primary.exists(&redis_key("k")).await);
+    replica.thaw();
+    assert_eq!(pay(other.lock("k").wait(LONG), 8).await.unwrap(), 7);
+    is_freed(&primary, "k").await;
+}
+
+#[tokio::test]
+async fn conformance() {
+    let (primary, _replica) = with_a_replica().await;
+    distlock::conformance::check(acks(&primary.url(), 1).build().await.unwrap().store()).await;
+}
+
+#[tokio::test]
+async fn other_stores_refuse_the_setting() {
+    let builders = [acks("memory://", 1), LockManager::builder().store(MemoryStore::new()).replica_acks(1)];
+    for builder in builders {
+        let error = builder.build().await.unwrap_err();
+        assert!(matches!(error, LockError::InvalidOption { option: "replica_acks", .. }), "{error:?}");
+    }
+    acks("memory://", 0).build().await.unwrap();
+}

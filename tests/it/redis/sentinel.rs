@@ -1,0 +1,136 @@
+//! Finding the primary through sentinels that are down, wrong or out of date.
+
+pub(crate) mod failover;
+
+use harness::sentinel::{Sentinel, behind};
+
+use super::*;
+
+async fn locks_on(server: &Server, url: &str) {
+    let guard = hold(impatient(url).await.lock("k")).await;
+    assert!(server.exists(&redis_key("k")).await, "the lock is on another server");
+    release(guard).await;
+}
+
+/// A primary with a replica. The sentinels can't demote it, so it still takes writes after a failover.
+async fn with_stubborn_primary() -> Guarded {
+    let guarded = Guarded::start(1).await;
+    guarded.primary().query::<()>(cmd("ACL").arg(&["SETUSER", "default", "-slaveof", "-replicaof"])).await.unwrap();
+    guarded
+}
+
+async fn until_moved(manager: &LockManager, successor: &Server) {
+    eventually("a lock on the new primary", async || {
+        let key = uuid::Uuid::new_v4().to_string();
+        let _guard = hold(manager.lock(&key)).await;
+        successor.exists(&redis_key(&key)).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn errors_name_the_primary() {
+    let guarded = Guarded::start(0).await;
+    let manager = connect(&format!("redis-sentinel://{}/3?protocol=resp2#{SERVICE}", guarded.hosts())).await;
+    guarded.primary().config("maxmemory", "1").await;
+    let error = manager.lock("k").acquire().await.unwrap_err().to_string();
+    assert!(error.contains("OOM") && error.contains(&guarded.primary().address()), "{error}");
+    assert!(error.contains("sentinels") && error.contains(SERVICE), "{error}");
+}
+
+#[tokio::test]
+async fn dead_and_frozen_sentinels_are_skipped() {
+    let guarded = Guarded::start(0).await;
+    guarded.sentinels[0].freeze();
+    locks_on(guarded.primary(), &guarded.url()).await;
+    guarded.sentinels[1].freeze();
+    locks_on(guarded.primary(), &guarded.url()).await;
+    guarded.sentinels[0].kill();
+    locks_on(guarded.primary(), &guarded.url()).await;
+    guarded.sentinels[1].kill();
+    locks_on(guarded.primary(), &guarded.url()).await;
+}
+
+#[tokio::test]
+async fn a_known_primary_works_without_sentinels() {
+    let guarded = Guarded::start(0).await;
+    let manager = connect(&guarded.url()).await;
+    let guard = manager.lock("k").ttl(SHORT).acquire().await.unwrap();
+    for sentinel in &guarded.sentinels {
+        sentinel.kill();
+    }
+    // Longer than the lease and than all that the manager waits for.
+    sleep(SHORT).await;
+    guard.lease().ensure_held().unwrap();
+    manager.lock("l").acquire().await.unwrap().release().await.unwrap();
+    guard.release().await.unwrap();
+    let error = builder(guarded.url()).build().await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    for sentinel in &guarded.sentinels {
+        assert!(error.to_string().contains(&sentinel.address()), "not told of each: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_sentinel_is_outvoted() {
+    let guarded = Guarded::start(0).await;
+    let other = Server::start().await;
+    let wrong = Sentinel::start(&other, &Passwords::default()).await;
+    let url = format!("redis-sentinel://{},{}#{SERVICE}", wrong.address(), guarded.hosts());
+    for _ in 0..5 {
+        locks_on(guarded.primary(), &url).await;
+    }
+    guarded.sentinels[0].kill();
+    locks_on(guarded.primary(), &url).await;
+    // Now it is one against one: the wrong one's server is gone, then a replica.
+    guarded.sentinels[1].kill();
+    other.kill();
+    locks_on(guarded.primary(), &url).await;
+    other.restart().await;
+    other.readonly().await;
+    locks_on(guarded.primary(), &url).await;
+}
+
+/// It names the old primary, which is back and takes itself for one for some seconds.
+#[tokio::test]
+async fn a_stale_sentinel_is_ignored() {
+    let guarded = with_stubborn_primary().await;
+    let old = behind(guarded.primary(), 0).await;
+    let url = format!("redis-sentinel://{old},{}#{SERVICE}", guarded.hosts());
+    let manager = impatient(&url).await;
+    let successor = guarded.fall(Fall::Frozen).await;
+    guarded.names(successor).await;
+    until_moved(&manager, successor).await;
+    guarded.primary().thaw();
+    locks_on(successor, &url).await;
+    // One against one: the epoch decides.
+    guarded.sentinels[0].kill();
+    guarded.sentinels[1].kill();
+    locks_on(successor, &url).await;
+    assert!(guarded.primary().is_primary().await, "it was made a replica: then this test can't fail");
+    // Only the one that is behind is left. The manager knows better than that; a new one could not.
+    for sentinel in &guarded.sentinels {
+        sentinel.kill();
+    }
+    successor.kill();
+    let request = || manager.lock("l").retry(2).acquire();
+    let error = request().await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    let error = request().await.unwrap_err().to_string();
+    assert!(error.contains("out of date"), "{error}");
+    assert!(!guarded.primary().exists(&redis_key("l")).await, "the old primary was written to");
+}
+
+#[tokio::test]
+async fn an_unknown_service_is_permanent() {
+    let guarded = Guarded::start(0).await;
+    let url = format!("redis-sentinel://{}#other", guarded.hosts());
+    let error = builder(&url).build().await.unwrap_err();
+    assert!(matches!(error, LockError::Store { .. }) && !error.is_transient(), "{error:?}");
+    let text = error.to_string();
+    assert!(text.contains("`other`") && text.contains("does not know"), "{text}");
+    // Servers are no sentinels.
+    let error = builder(format!("redis-sentinel://{}#other", guarded.primary().address())).build().await;
+    let error = error.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().to_lowercase().contains("sentinel"), "{error}");
+}

@@ -1,0 +1,35 @@
+//! States in which a server refuses requests for a while.
+
+use super::*;
+
+#[rstest]
+#[tokio::test]
+async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READONLY")] code: &str) {
+    events::listen();
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let ending = Call::holding_to_return(&manager, "ending", FOR_EVER, Ok(7)).await;
+    let held = Call::holding(&manager, code, 2 * SHORT).await;
+    match code {
+        "BUSY" => server.busy().await,
+        "LOADING" => server.loading().await,
+        "MISCONF" => server.misconf().await,
+        _ => server.readonly().await,
+    }
+    let error = manager.lock("k").retry(1).acquire().await.unwrap_err();
+    assert!(matches!(error, LockError::Store { attempts: 2, .. }) && error.is_transient(), "{error:?}");
+    assert!(error.to_string().contains("`k`"), "{error}");
+    assert_eq!(ending.finished().await.unwrap(), 7);
+    let retrying = tokio::spawn(manager.lock("k").retry(u32::MAX).acquire());
+    events::tells(code, "unknown", Level::WARN).await;
+    match code {
+        "BUSY" => server.end_busy().await,
+        "LOADING" => server.end_loading().await,
+        "MISCONF" => server.end_misconf().await,
+        _ => server.writable().await,
+    }
+    until_renewed(&server, code).await;
+    held.finished().await.unwrap();
+    drop(soon("the retry", retrying).await.unwrap().unwrap());
+    is_freed(&server, "ending").await;
+}

@@ -1,0 +1,84 @@
+//! The flag in a lock's value, which tells its holder that others wait.
+
+use super::*;
+
+async fn value(server: &Server, key: &str) -> String {
+    server.get(&redis_key(key)).await.unwrap_or_default()
+}
+
+async fn until_flagged(server: &Server, key: &str) {
+    eventually("the waiter flag", async || value(server, key).await.ends_with("/+")).await;
+}
+
+/// One key is renewed alone, and two in a batch.
+#[rstest]
+#[tokio::test]
+async fn flagged_locks_are_renewed_and_handed_over(#[values(&["k"][..], &["k", "l"][..])] keys: &[&str]) {
+    let server = Server::start().await;
+    let (holder, waiter) = (owned(&server, "holder").await, connect(&server.url()).await);
+    // A release skips a waiter that a slow machine has kept silent.
+    eventually("a hand-over", async || {
+        let guard = hold(holder.lock_all(keys.to_vec()).ttl(SHORT)).await;
+        assert!(value(&server, "k").await.ends_with('/'));
+        let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
+        until_flagged(&server, "k").await;
+        assert_eq!(is_refused(waiter.lock("k")).await, "holder", "the name omits the flag");
+        until_renewed(&server, "k").await;
+        let monitor = server.monitor().await;
+        guard.release().await.unwrap();
+        let _next = waiting.await.unwrap().unwrap();
+        monitor.count(&[" lua]", "\"publish\""]).await > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_retry_recognises_its_flagged_lock() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let (holder, waiter) = (connect(&link.url()).await, connect(&server.url()).await);
+    link.arm(&redis_key("k"), 0, Trip::LoseReply(Duration::from_secs(1)));
+    let tries = tokio::spawn(holder.lock("k").retry(10).acquire());
+    eventually("the lock to be set", || async { server.exists(&redis_key("k")).await }).await;
+    let waits = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
+    let guard = tries.await.unwrap().unwrap();
+    until_flagged(&server, "k").await;
+    guard.release().await.unwrap();
+    waits.await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// A program in another language sets `<token>/<owner>`, and compares with that when it gives the lock back.
+#[tokio::test]
+async fn a_hand_written_lock_gets_no_flag() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let theirs = "0f8fad5b-d9cb-469f-a165-70867728950e/python/31";
+    server.query::<()>(cmd("SET").arg(redis_key("k")).arg(theirs).arg("PX").arg(60_000)).await.unwrap();
+    let waits = tokio::spawn(manager.lock("k").wait(LONG).acquire());
+    until_waiters(&server, "k", 1).await;
+    assert_eq!(value(&server, "k").await, theirs);
+    server.query::<()>(cmd("DEL").arg(redis_key("k"))).await.unwrap();
+    waits.await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// One that takes a lock between the end of a lease and the next sign of life of who waits does not keep it from that.
+#[tokio::test]
+async fn newcomers_do_not_starve_a_waiter() {
+    let server = Server::start().await;
+    let (holder, waiter) = (connect(&server.url()).await, connect(&server.url()).await);
+    let guard = holder.lock("k").acquire().await.unwrap();
+    let waits = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
+    until_flagged(&server, "k").await;
+    server.query::<()>(cmd("DEL").arg(redis_key("k"))).await.unwrap();
+    let barger = tokio::spawn(async move {
+        loop {
+            if let Ok(guard) = holder.lock("k").acquire().await {
+                guard.release().await.unwrap();
+            }
+            tokio::task::yield_now().await;
+        }
+    });
+    waits.await.unwrap().unwrap().release().await.unwrap();
+    barger.abort();
+    drop(guard);
+}

@@ -1,0 +1,69 @@
+//! The faults of the harness that no other test would miss if they had no effect.
+
+use std::time::{Duration, Instant};
+
+use harness::cluster::Cluster;
+use harness::eventually::eventually;
+use harness::inspect::query_at;
+use harness::proxy::{Proxy, Trip};
+use harness::server::Server;
+use redis::cmd;
+
+const DELAY: Duration = Duration::from_millis(300);
+
+async fn set(url: String) -> bool {
+    query_at::<()>(url, cmd("SET").arg("the-key").arg("v").clone()).await.is_ok()
+}
+
+#[tokio::test]
+async fn each_trip_has_its_effect() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    // Whether the command is answered, whether it arrives, and the least time for that.
+    let table = [
+        (Trip::Late(DELAY), true, true, DELAY),
+        (Trip::LateReply(DELAY), true, true, DELAY),
+        (Trip::LoseReply(DELAY), false, true, DELAY),
+        (Trip::ResetThenLate(DELAY), false, true, DELAY),
+        (Trip::Reset, false, false, Duration::ZERO),
+        (Trip::Silence, false, false, DELAY),
+    ];
+    for (round, (trip, is_answered, arrives, least)) in (1..).zip(table) {
+        link.arm("the-key", 1, trip);
+        assert!(set(link.url()).await && server.del("the-key").await);
+        let begin = Instant::now();
+        assert_eq!(set(link.url()).await, is_answered, "{trip:?}");
+        link.tripped(round).await;
+        assert!(begin.elapsed() >= least && server.del("the-key").await == arrives, "{trip:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_split_link_fails_alone() {
+    let server = Server::options().user("asker on >password ~* +@all").start().await;
+    let link = Proxy::start(&server).await;
+    let (askers, url) = (link.split("asker"), link.url().replace("://", "://asker:password@"));
+    assert!(set(url.clone()).await);
+    askers.blackhole();
+    assert!(!set(url).await && set(link.url()).await);
+}
+
+#[tokio::test]
+async fn a_server_clock_jumps() {
+    let server = Server::options().own_clock().start().await;
+    let now = async || server.query::<(i64, i64)>(&cmd("TIME")).await.unwrap().0;
+    let before = now().await;
+    server.clock().unwrap().jump_to(-3_600);
+    assert!(now().await < before - 3_000);
+}
+
+#[tokio::test]
+async fn a_partitioned_node_is_replaced() {
+    let cluster = Cluster::start_with(3, 1, Server::options().linked()).await;
+    cluster.be_impatient().await;
+    cluster.cut_off(0);
+    cluster.successor(0).await;
+    assert!(cluster.nodes[0].is_primary().await, "it has heard of its successor");
+    cluster.join_again(0);
+    eventually("it to be a replica", || async { !cluster.nodes[0].is_primary().await }).await;
+}

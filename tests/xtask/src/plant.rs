@@ -1,0 +1,73 @@
+//! Mutation testing: plants one fault at a time in a copy of the repository, and requires a named test to fail.
+
+use std::path::Path;
+use std::{fs, io};
+
+use crate::run::{ROOT, TARGET, captured, command};
+
+/// Blocks of four lines: a file of the runtime, its text, the faulty text, and the test.
+const FAULTS: &str = include_str!("faults.txt");
+
+pub(crate) fn all() -> Result<(), String> {
+    let copy = Path::new(TARGET).join("planted");
+    mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
+    let faults = faults()?;
+    for [.., test] in &faults {
+        expect(&copy, test, "ok")?;
+    }
+    for [file, text, faulty, test] in faults {
+        let path = copy.join("distlock-runtime/src").join(file);
+        let write = |code: &str| fs::write(&path, code).map_err(|why| format!("{file}: {why}"));
+        let code = fs::read_to_string(&path).map_err(|why| format!("{file}: {why}"))?;
+        write(&code.replace(text, faulty))?;
+        expect(&copy, test, "FAILED")?;
+        write(&code)?;
+        println!("{test} finds `{faulty}` in {file}");
+    }
+    Ok(())
+}
+
+fn faults() -> Result<Vec<[&'static str; 4]>, String> {
+    let read = |block: &'static str| {
+        block.lines().collect::<Vec<_>>().try_into().map_err(|_| format!("not four lines: {block}"))
+    };
+    FAULTS.split("\n\n").map(read).collect()
+}
+
+/// A build error or a test that doesn't exist has neither outcome.
+fn expect(copy: &Path, test: &str, outcome: &str) -> Result<(), String> {
+    let target = if test.starts_with("sim::") { "--lib" } else { "--test behavior" };
+    let line =
+        format!("cargo test --target-dir target -p distlock-runtime -p distlock-behavior {target} -- --exact {test}");
+    let (_, output) = captured(command(&line).current_dir(copy))?;
+    if output.contains(&format!("test {test} ... {outcome}")) {
+        Ok(())
+    } else {
+        Err(format!("{output}\nexpected `{outcome}` from {test}"))
+    }
+}
+
+/// Writes only files that differ, so that the next run builds little.
+fn mirror(from: &Path, to: &Path) -> io::Result<()> {
+    if from.is_file() {
+        let content = fs::read(from)?;
+        return if fs::read(to).is_ok_and(|old| old == content) { Ok(()) } else { fs::write(to, content) };
+    }
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let name = entry?.file_name();
+        if name != "target" && name != ".git" {
+            mirror(&from.join(&name), &to.join(&name))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn each_fault_has_one_place() -> Result<(), Box<dyn std::error::Error>> {
+    for [file, text, ..] in faults()? {
+        let code = fs::read_to_string(format!("{ROOT}/distlock-runtime/src/{file}"))?;
+        assert_eq!(code.matches(text).count(), 1, "`{text}` in {file}; update faults.txt");
+    }
+    Ok(())
+}
