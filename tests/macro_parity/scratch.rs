@@ -72,7 +72,9 @@ impl Scratch {
         let output = Command::new(cargo)
             .args([command, "--workspace", "--keep-going", "--offline", "--message-format=json"])
             .current_dir(&self.folder)
-            .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).join("macro_parity"))
+            // In the same folder and with the same profile, clippy on the workspace finds most dependencies checked.
+            .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap())
+            .env("CARGO_PROFILE_DEV_DEBUG", "false")
             .output()
             .unwrap();
         let lines = String::from_utf8(output.stdout).unwrap();

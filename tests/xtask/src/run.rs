@@ -20,16 +20,16 @@ pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
     })
 }
 
-/// Runs `foreground` on this terminal, and meanwhile `background` in order at a lower priority.
+/// Runs `foreground` on this terminal, and meanwhile `background` in order.
 pub(crate) fn side_by_side(foreground: Step<'_>, background: &[Step<'_>]) -> Result<(), String> {
     thread::scope(|scope| {
-        let background = || background.iter().try_for_each(|step| quietly(*step, nice(&command(step.1))));
+        let background = || background.iter().try_for_each(|step| quietly(*step));
         join(vec![scope.spawn(|| in_order(&[foreground])), scope.spawn(background)])
     })
 }
 
 pub(crate) fn at_once(steps: &[Step<'_>]) -> Result<(), String> {
-    thread::scope(|scope| join(steps.iter().map(|step| scope.spawn(|| quietly(*step, command(step.1)))).collect()))
+    thread::scope(|scope| join(steps.iter().map(|step| scope.spawn(|| quietly(*step))).collect()))
 }
 
 fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), String> {
@@ -39,23 +39,11 @@ fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), St
 }
 
 /// Shows a step's output only if it fails.
-fn quietly((name, line): Step<'_>, mut command: Command) -> Result<(), String> {
-    timed(name, || match captured(&mut command)? {
+fn quietly((name, line): Step<'_>) -> Result<(), String> {
+    timed(name, || match captured(&mut command(line))? {
         (true, _) => Ok(()),
         (false, output) => Err(format!("{line}\n{output}")),
     })
-}
-
-fn nice(command: &Command) -> Command {
-    let mut nice = Command::new("nice");
-    nice.args(["-n", "5"]).arg(command.get_program()).args(command.get_args()).current_dir(ROOT);
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => nice.env(name, value),
-            None => nice.env_remove(name),
-        };
-    }
-    nice
 }
 
 /// Returns whether a command succeeded, and all that it printed.

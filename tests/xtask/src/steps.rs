@@ -20,9 +20,10 @@ const BUILD: &[Step<'_>] = &[
 /// This is one call of cargo, because a second one would wait for the build folder while clippy has it.
 const TESTS: &str = cargo!(test "--quiet --no-fail-fast --tests");
 
-/// These compute, while the tests on real servers mostly wait. The first has a build folder of its own.
+/// These compute, while the tests on real servers mostly wait. The first uses another build folder, so the tests can start.
 const BACKGROUND: &[Step<'_>] = &[
-    ("compiler messages", cargo!(test "--test ui --test macro_parity")),
+    ("compiler messages", cargo!(test "--test ui")),
+    ("macro parity", cargo!(test "--test macro_parity")),
     ("clippy", cargo!(clippy "--all-targets -- --deny warnings")),
     ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
     ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
