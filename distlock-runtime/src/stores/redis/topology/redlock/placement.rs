@@ -3,9 +3,8 @@
 //! Each attempt to acquire a lock has a value of its own. An attempt that failed is taken back while the next one goes on, and a release that
 //! arrives late must not free what the next one has set.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::store::Lock;
 use crate::stores::notes::Notes;
@@ -23,32 +22,40 @@ struct Placement {
     count: u32,
 }
 
-/// An attempt to acquire a lock: its value, and where that may stand. Each server has a bit.
+/// An attempt to acquire a lock: its value, and where that may stand.
 ///
 /// Only one request at a time sets the value on a server, unless it is repeated because its connection was closed. And none does once the
 /// value is being taken back. So when it was deleted on a server, nothing can set it there again.
+#[derive(Debug)]
 pub(super) struct Attempt {
     /// The token in the value: that of the lock, with a number behind it from the second attempt on.
     pub(super) token: String,
-    /// Where the value stands, or may come to stand.
-    stands: AtomicU64,
-    /// Where the request to set it has had no answer.
-    awaited: AtomicU64,
-    /// Where two requests were sent, because the connection of the first was closed. One of them had no answer.
-    doubtful: AtomicU64,
-    /// How many requests to set the value were sent.
-    sets: AtomicU64,
+    /// One for each server.
+    votes: Mutex<Vec<Vote>>,
     /// Whether nobody may set the value any more.
     closed: AtomicBool,
     /// Whether the attempt has brought the lock.
     granted: AtomicBool,
 }
 
+/// What is known about a value on one server.
+#[derive(Clone, Debug, Default)]
+struct Vote {
+    /// The value is there, or may get there.
+    stands: bool,
+    /// The request to set it has had no answer.
+    awaited: bool,
+    /// Two requests were sent, because the connection of the first was closed. One of them had no answer.
+    doubtful: bool,
+    /// How often the value was sent.
+    sets: u64,
+}
+
 /// A request that looks for a value. It may overtake any request to set the value that is in flight at the same time.
 pub(super) struct Probe<'a> {
     attempt: &'a Attempt,
     server: usize,
-    /// The attempt's count when the probe began, unless a request was in flight then.
+    /// [`Vote::sets`] when the probe began, unless a request was in flight then.
     sets: Option<u64>,
 }
 
@@ -69,7 +76,7 @@ impl Placements {
                 1 => lock.token.to_owned(),
                 number => format!("{}.{number}", lock.token),
             };
-            let attempt = Arc::new(Attempt::new(token));
+            let attempt = Arc::new(Attempt::new(token, self.servers));
             placement.attempts.push(attempt.clone());
             (attempt, earlier)
         })
@@ -79,8 +86,8 @@ impl Placements {
     pub(super) fn of(&self, lock: &Lock<'_>) -> Vec<Arc<Attempt>> {
         self.notes.change(lock, |placement| {
             let unknown = || {
-                let attempt = Attempt::new(lock.token.to_owned());
-                (0..self.servers).for_each(|server| _ = attempt.stands.fetch_or(bit(server), Ordering::SeqCst));
+                let attempt = Attempt::new(lock.token.to_owned(), self.servers);
+                attempt.votes().iter_mut().for_each(|vote| vote.stands = true);
                 attempt.granted.store(true, Ordering::SeqCst);
                 Placement { attempts: vec![Arc::new(attempt)], count: 1 }
             };
@@ -121,43 +128,39 @@ impl Placements {
 }
 
 impl Attempt {
-    fn new(token: String) -> Attempt {
-        let none = || AtomicU64::new(0);
-        let (stands, awaited, doubtful) = (none(), none(), none());
-        Attempt {
-            token,
-            stands,
-            awaited,
-            doubtful,
-            sets: none(),
-            closed: AtomicBool::new(false),
-            granted: AtomicBool::new(false),
-        }
+    fn new(token: String, servers: usize) -> Attempt {
+        let votes = Mutex::new(vec![Vote::default(); servers]);
+        Attempt { token, votes, closed: AtomicBool::new(false), granted: AtomicBool::new(false) }
+    }
+
+    fn votes(&self) -> MutexGuard<'_, Vec<Vote>> {
+        self.votes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut Vote) -> T) -> T {
+        self.votes().get_mut(server).map(change).unwrap_or_default()
     }
 
     /// Notes that a request to set the value is about to be sent. Not if the value is being taken back: whoever does that closes the attempt
     /// before looking where the value may stand. So either this server is seen then, or the request isn't sent.
     #[must_use = "nothing may be sent if this says no"]
     pub(super) fn asks(&self, server: usize) -> bool {
-        self.awaited.fetch_or(bit(server), Ordering::SeqCst);
-        self.stands.fetch_or(bit(server), Ordering::SeqCst);
-        self.sets.fetch_add(1, Ordering::SeqCst);
-        let open = !self.closed.load(Ordering::SeqCst);
-        if !open {
-            self.free(server);
-        }
-        open
+        self.with(server, |vote| {
+            let open = !self.closed.load(Ordering::SeqCst);
+            if open {
+                (vote.stands, vote.awaited, vote.sets) = (true, true, vote.sets + 1);
+            }
+            open
+        })
     }
 
     /// Notes that the request is about to be sent once more. Not if the value is being taken back.
     #[must_use = "nothing may be sent if this says no"]
     pub(super) fn asks_again(&self, server: usize) -> bool {
-        self.doubtful.fetch_or(bit(server), Ordering::SeqCst);
-        let open = !self.closed.load(Ordering::SeqCst);
-        if !open {
-            self.doubtful.fetch_and(!bit(server), Ordering::SeqCst);
-        }
-        open
+        self.with(server, |vote| {
+            vote.doubtful = !self.closed.load(Ordering::SeqCst);
+            vote.doubtful
+        })
     }
 
     /// From now on, nobody begins to set the value anywhere.
@@ -172,28 +175,21 @@ impl Attempt {
 
     /// The server has set the value.
     pub(super) fn was_set(&self, server: usize) {
-        if self.doubtful.load(Ordering::SeqCst) & bit(server) == 0 {
-            self.awaited.fetch_and(!bit(server), Ordering::SeqCst);
-        }
+        self.with(server, |vote| vote.awaited &= vote.doubtful);
     }
 
     /// The value doesn't stand on the server, and nothing will set it there. If two requests were sent, this is certain of one of them.
     pub(super) fn free(&self, server: usize) {
-        if self.doubtful.fetch_and(!bit(server), Ordering::SeqCst) & bit(server) == 0 {
-            self.awaited.fetch_and(!bit(server), Ordering::SeqCst);
-            self.stands.fetch_and(!bit(server), Ordering::SeqCst);
-        }
+        self.with(server, Vote::free);
     }
 
     /// Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
-        let sets = self.sets.load(Ordering::SeqCst);
-        let is_awaited = self.awaited.load(Ordering::SeqCst) & bit(server) != 0;
-        Probe { attempt: self, server, sets: (!is_awaited).then_some(sets) }
+        Probe { attempt: self, server, sets: self.with(server, |vote| (!vote.awaited).then_some(vote.sets)) }
     }
 
     pub(super) fn may_stand(&self, server: usize) -> bool {
-        self.stands.load(Ordering::SeqCst) & bit(server) != 0
+        self.with(server, |vote| vote.stands)
     }
 
     /// Whether the lock is held by this attempt, and certainly doesn't stand on the server.
@@ -203,26 +199,25 @@ impl Attempt {
     }
 
     fn is_free(&self) -> bool {
-        self.stands.load(Ordering::SeqCst) == 0
+        !self.votes().iter().any(|vote| vote.stands)
     }
 }
 
 impl Probe<'_> {
     pub(super) fn found_nothing(self) {
-        if self.sets == Some(self.attempt.sets.load(Ordering::SeqCst)) {
-            self.attempt.free(self.server);
-        }
+        self.attempt.with(self.server, |vote| {
+            if self.sets == Some(vote.sets) {
+                vote.free();
+            }
+        });
     }
 }
 
-fn bit(server: usize) -> u64 {
-    u32::try_from(server).ok().and_then(|server| 1_u64.checked_shl(server)).unwrap_or(0)
-}
-
-impl fmt::Debug for Attempt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (stands, awaited) = (self.stands.load(Ordering::Relaxed), self.awaited.load(Ordering::Relaxed));
-        write!(f, "Attempt {{ token: {}, stands: {stands:b}, awaited: {awaited:b} }}", self.token)
+impl Vote {
+    fn free(&mut self) {
+        if !std::mem::take(&mut self.doubtful) {
+            (self.stands, self.awaited) = (false, false);
+        }
     }
 }
 
@@ -237,7 +232,7 @@ mod tests {
 
     #[test]
     fn nothing_is_set_once_it_is_taken_back() {
-        let attempt = Attempt::new(String::new());
+        let attempt = Attempt::new(String::new(), 5);
         assert!(attempt.asks(0));
         attempt.close();
         assert!(!attempt.asks(1) && !attempt.asks_again(0));
@@ -251,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_probe_may_overtake_a_concurrent_set() {
-        let attempt = Attempt::new(String::new());
+        let attempt = Attempt::new(String::new(), 5);
         let earlier = attempt.probe(0);
         assert!(attempt.asks(0));
         let later = attempt.probe(0);
@@ -259,11 +254,15 @@ mod tests {
         earlier.found_nothing();
         later.found_nothing();
         assert!(attempt.may_stand(0));
+        let last = attempt.probe(0);
+        assert!(attempt.asks(1));
+        last.found_nothing();
+        assert!(!attempt.may_stand(0), "a request to another server doesn't count");
     }
 
     #[test]
     fn of_two_requests_one_may_come_after_the_other() {
-        let attempt = Attempt::new(String::new());
+        let attempt = Attempt::new(String::new(), 5);
         assert!(attempt.asks(3) && attempt.asks_again(3));
         attempt.was_set(3);
         attempt.free(3);
