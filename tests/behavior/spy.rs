@@ -31,6 +31,7 @@ pub(crate) enum Caller {
     },
     /// The store has asked for the release to be repeated.
     Unsettled,
+    Released,
     Other,
 }
 
@@ -61,6 +62,14 @@ impl Spy {
         let is_queued =
             |(id, caller): (&(String, String), &Caller)| id.0 == key && *caller == Caller::Waits { is_asking: false };
         until("a refused waiter", async || self.callers().iter().any(is_queued)).await;
+    }
+
+    /// Waits for a release, which an expiry doesn't satisfy.
+    pub(crate) async fn until_released(&self, key: &str) {
+        let is_released = |(id, caller): (&(String, String), &Caller)| {
+            id.0 == key && matches!(caller, Caller::Released | Caller::Unsettled)
+        };
+        until("a release", async || self.callers().iter().any(is_released)).await;
     }
 
     pub(crate) fn inject(&self, fault: Fault) {
@@ -169,7 +178,7 @@ impl Store for Spy {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.send_batch("renew", Store::renew, locks, answer))
+        Box::pin(self.send_batch(if locks.len() > 1 { "renew several" } else { "renew" }, Store::renew, locks, answer))
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
@@ -178,7 +187,7 @@ impl Store for Spy {
             let method = if locks.iter().all(repeats) { REPEATED } else { "release" };
             let answer = |index: usize, outcome: Result<Released, StoreError>| {
                 let is_unsettled = matches!(outcome, Ok(Released { settled: false, .. }));
-                self.note(&locks[index..=index], if is_unsettled { Caller::Unsettled } else { Caller::Other });
+                self.note(&locks[index..=index], if is_unsettled { Caller::Unsettled } else { Caller::Released });
                 answer(index, outcome);
             };
             self.send_batch(method, Store::release, locks, &answer).await;

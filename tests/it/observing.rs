@@ -150,7 +150,9 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
     }
     drop(end);
     let mut missed = 0;
+    let begin = std::time::Instant::now();
     while missed <= 5_000 {
+        assert!(begin.elapsed() < crate::fixture::LONG, "only {missed} events count as missed");
         // The next one that there is room for tells of those that there was none for.
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
         missed += heard.try_iter().map(|event| event.missed).sum::<u64>();

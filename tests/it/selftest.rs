@@ -8,6 +8,7 @@ use harness::inspect::query_at;
 use harness::proxy::{Proxy, Trip};
 use harness::server::Server;
 use redis::cmd;
+use tokio::time::timeout;
 
 const DELAY: Duration = Duration::from_millis(300);
 
@@ -26,7 +27,6 @@ async fn each_trip_has_its_effect() {
         (Trip::LoseReply(DELAY), false, true, DELAY),
         (Trip::ResetThenLate(DELAY), false, true, DELAY),
         (Trip::Reset, false, false, Duration::ZERO),
-        (Trip::Silence, false, false, DELAY),
     ];
     for (round, (trip, is_answered, arrives, least)) in (1..).zip(table) {
         link.arm("the-key", 1, trip);
@@ -36,6 +36,8 @@ async fn each_trip_has_its_effect() {
         link.tripped(round).await;
         assert!(begin.elapsed() >= least && server.del("the-key").await == arrives, "{trip:?}");
     }
+    link.arm("the-key", 0, Trip::Silence);
+    assert!(timeout(DELAY, set(link.url())).await.is_err() && !server.exists("the-key").await);
 }
 
 #[tokio::test]
@@ -45,7 +47,7 @@ async fn a_split_link_fails_alone() {
     let (askers, url) = (link.split("asker"), link.url().replace("://", "://asker:password@"));
     assert!(set(url.clone()).await);
     askers.blackhole();
-    assert!(!set(url).await && set(link.url()).await);
+    assert!(timeout(DELAY, set(url)).await.is_err() && set(link.url()).await);
 }
 
 #[tokio::test]

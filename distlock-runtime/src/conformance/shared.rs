@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{
-    LONG, Rule, SHORT, acquire, free, granted, granted_in_the_end, has, lock, not_released, not_renewed, refused,
-    release_all, released, renew_all, renewed, rules,
+    LONG, PATIENCE, Rule, SHORT, acquire, free, granted, granted_in_the_end, has, lock, not_released, not_renewed,
+    refused, release_all, released, renew_all, renewed, rules,
 };
 use crate::store::{Acquired, Lock, LockMode, Store};
 
@@ -160,8 +160,8 @@ async fn several_shared_locks_are_acquired_or_none(store: Arc<dyn Store>) {
 
 const NEXT_TRY: Duration = Duration::from_millis(1_500);
 
-/// Checks that a newcomer is refused for a second after a caller has announced its next try. A slow machine may take longer to ask.
-async fn held_back(store: &Arc<dyn Store>, lock: Lock<'_>, begun: Instant) {
+/// Checks that a newcomer is refused for a second after a caller has announced its next try. Returns `false` if asking took longer.
+async fn held_back(store: &Arc<dyn Store>, lock: Lock<'_>, begun: Instant) -> bool {
     if let Acquired::Granted(_) = acquire(store, &[lock]).await {
         let Lock { key, owner, .. } = lock;
         assert!(
@@ -169,27 +169,39 @@ async fn held_back(store: &Arc<dyn Store>, lock: Lock<'_>, begun: Instant) {
             "`acquire` granted `{key}` to {owner}, but another caller tries again soon (see `Lock::next_try`)"
         );
         released(store, lock).await;
+        return false;
     }
+    true
 }
 
 /// Others may come and go without end, so that the lock would never be free.
 async fn a_caller_that_tries_again_gets_its_turn(store: Arc<dyn Store>) {
-    for (mode, key) in modes(&store, 5).into_iter().zip(["conformance:turn:1", "conformance:turn:2"]) {
-        let (anna, cara) = (shared(mode, key, "anna"), shared(mode, key, "cara"));
-        let writer = Lock { next_try: Some(NEXT_TRY), ..lock(key, "ben") };
-        granted(&store, anna).await;
+    for mode in modes(&store, 5) {
         let begun = Instant::now();
-        refused(&store, writer).await;
-        held_back(&store, cara, begun).await;
-        renewed(&store, anna).await;
-        granted(&store, anna).await;
-        released(&store, anna).await;
-        held_back(&store, cara, begun).await;
-        granted(&store, writer).await;
-        released(&store, writer).await;
-        granted_in_the_end(&store, &[cara]).await;
-        released(&store, cara).await;
+        while !keeps_a_turn(store.clone(), mode).await {
+            assert!(begun.elapsed() < PATIENCE, "`acquire` must refuse newcomers until `Lock::next_try`");
+        }
     }
+}
+
+/// Returns `false` if the machine was too slow to tell.
+async fn keeps_a_turn(store: Arc<dyn Store>, mode: LockMode) -> bool {
+    let key = &*format!("conformance:turn:{}", fastrand::u64(..)).leak();
+    let (anna, cara) = (shared(mode, key, "anna"), shared(mode, key, "cara"));
+    let writer = Lock { next_try: Some(NEXT_TRY), ..lock(key, "ben") };
+    granted(&store, anna).await;
+    let begun = Instant::now();
+    refused(&store, writer).await;
+    let beside_a_holder = held_back(&store, cara, begun).await;
+    renewed(&store, anna).await;
+    granted(&store, anna).await;
+    released(&store, anna).await;
+    let while_free = held_back(&store, cara, begun).await;
+    granted(&store, writer).await;
+    released(&store, writer).await;
+    granted_in_the_end(&store, &[cara]).await;
+    released(&store, cara).await;
+    beside_a_holder && while_free
 }
 
 async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Arc<dyn Store>) {

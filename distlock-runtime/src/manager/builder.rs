@@ -192,7 +192,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets the certificate and the private key by which Redis recognises your service, both as PEM texts. Needs the Cargo
+    /// Sets the certificate and the private key by which the store recognises your service, both as PEM texts. Needs the Cargo
     /// feature `tls`.
     ///
     /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind your own one. They are for URLs
@@ -324,7 +324,7 @@ impl LockManagerBuilder {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if an option has a value that can't be used.
-    /// - [`LockError::Store`] if Redis can't be reached within the connect timeout. The text names the address and the reason.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout. The text names the address and the reason.
     ///
     /// # Cancel safety
     ///

@@ -51,13 +51,15 @@ async fn annotated_function_stops_or_finishes(cx: &Context) {
 }
 
 async fn one_lost_key_frees_the_rest(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
     let case = async |mode: Mode| {
         let keys = ["a", "b", "c"].map(|key| format!("{mode:?}:{key}"));
-        let call = Call::start(mode.of(cx.locks.lock_all(&keys)).ttl(SHORT_TTL)).await;
+        let call = Call::start(mode.of(locks.lock_all(&keys)).ttl(SHORT_TTL)).await;
         let next = waiter(mode.of(cx.other.lock(&keys[2]))).await;
         cx.expire(&keys[1]).await;
         let outcome = call.ended().await;
         assert!(matches!(&outcome, Err(LockError::Lost { key, .. }) if *key == keys[1]), "{outcome:?}");
+        tokio::join!(spy.until_released(&keys[0]), spy.until_released(&keys[2]));
         next.await.unwrap().release().await.unwrap();
     };
     join_all(cx.modes().into_iter().map(case)).await;

@@ -6,6 +6,7 @@ use super::*;
 
 tests![
     acquire_fails_closed(Servers),
+    body_stops_before_its_successor_starts(Servers),
     restart_keeps_locks_and_tokens(Servers, Fencing),
     result_is_saved_afterwards(Servers, Results),
     result_outlasts_the_lease(Servers, Results),
@@ -30,6 +31,17 @@ async fn acquire_fails_closed(cx: &Context) {
         cx.servers().end(outage).await;
         drop(hold(cx.other.lock_all(["held", "k"]).wait(LONG)).await);
     }
+}
+
+async fn body_stops_before_its_successor_starts(cx: &Context) {
+    let call = Call::start(cx.locks.lock("k").ttl(SHORT_TTL)).await;
+    let guard = hold(cx.locks.lock("guard").ttl(SHORT_TTL)).await;
+    cx.servers().begin(Outage::Silence).await;
+    cx.until_holders("guard", 0).await;
+    assert!(!guard.lease().is_held(), "the lease outlasts its lock");
+    assert_eq!(lost(call.ended().await), LostReason::Expired);
+    cx.servers().end(Outage::Silence).await;
+    drop(hold(cx.other.lock("k").wait(LONG)).await);
 }
 
 async fn restart_keeps_locks_and_tokens(cx: &Context) {

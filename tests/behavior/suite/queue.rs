@@ -127,8 +127,13 @@ async fn release_fills_all_permits(cx: &Context) {
 
 async fn readers_join_when_writer_leaves(cx: &Context) {
     let reader = hold(Read.of(cx.other.lock("k"))).await;
-    let mut waiters = enqueue(cx, &[Write, Read]).await;
-    waiters.remove(0).abort();
+    let (locks, spy) = cx.spied().await;
+    let writer = waiter(locks.lock("k")).await;
+    cx.until_waiters("k", 1).await;
+    let waiters = enqueue_locally(cx, &[Read]).await;
+    cx.until_waiters("k", 2).await;
+    writer.abort();
+    spy.until_released("k").await;
     assert_served(waiters, &[1]).await;
     drop(hold(Read.of(cx.locks.lock("k"))).await);
     reader.release().await.unwrap();
@@ -136,8 +141,10 @@ async fn readers_join_when_writer_leaves(cx: &Context) {
 
 async fn timeout_leaves_the_queue(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
-    exclusion::times_out(|| cx.locks.lock("k"), "other").await;
-    cx.locks.shutdown(LONG).await;
+    let (locks, spy) = cx.spied().await;
+    exclusion::times_out(|| locks.lock("k"), "other").await;
+    spy.until_released("k").await;
+    locks.shutdown(LONG).await;
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 

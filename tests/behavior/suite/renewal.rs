@@ -47,8 +47,7 @@ async fn batch_has_an_answer_per_lock(cx: &Context) {
         assert_eq!(guards.remove(key).lease().lost().await, LostReason::Gone);
     }
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
-    let renewals = spy.requests().iter().filter(|method| **method == "renew").count();
-    assert!((1..guards.len()).contains(&renewals), "{renewals} requests");
+    assert!(spy.requests().contains(&"renew several"));
 }
 
 async fn shared_leases_end_separately(cx: &Context) {

@@ -84,12 +84,7 @@ impl Log {
         Self(path.as_ref().to_owned())
     }
 
-    /// Says that the caller alone holds `key` from now on, under a token that nobody else has.
-    pub fn start(&self, key: &str, token: &str) -> Holder {
-        self.start_as(Kind::Exclusive, key, token)
-    }
-
-    /// Says the same of one who may hold `key` beside others.
+    /// Says that the caller holds `key` from now on, under a token that nobody else has.
     pub fn start_as(&self, kind: Kind, key: &str, token: &str) -> Holder {
         let stamp = now();
         let file = OpenOptions::new().append(true).create(true).open(&self.0).unwrap();
@@ -225,8 +220,9 @@ pub fn holds(log: &str, until: Until) -> Vec<Hold> {
     holds
 }
 
-/// The first holds of one key that were held at once and must not be, if there are any: the last one is the one too many.
-pub fn overlap(holds: &[Hold]) -> Option<Vec<&Hold>> {
+/// The first holds of one key that were held at once and must not be. It tests the reading of logs.
+#[cfg(test)]
+fn overlap(holds: &[Hold]) -> Option<Vec<&Hold>> {
     let mut at_once: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
     for hold in holds {
         let together = at_once.entry(&hold.key).or_default();

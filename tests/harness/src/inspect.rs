@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult, cmd};
 
+use crate::eventually::SOON;
 use crate::runtime::on_runtime;
 use crate::server::Server;
 
@@ -81,10 +82,7 @@ pub async fn query_at<T>(url: String, command: Cmd) -> RedisResult<T>
 where
     T: FromRedisValue + Send + 'static,
 {
-    // Long enough for a server that shares two cores with a dozen tests; short enough to see that it is frozen.
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(Duration::from_secs(3)))
-        .set_response_timeout(Some(Duration::from_secs(3)));
+    let config = AsyncConnectionConfig::new().set_connection_timeout(Some(SOON)).set_response_timeout(Some(SOON));
     on_runtime(async move {
         let client = Client::open(url)?;
         let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;

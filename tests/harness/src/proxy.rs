@@ -60,6 +60,8 @@ struct Link {
     state: watch::Sender<State>,
     wire: Mutex<Option<Wire>>,
     tripped: watch::Sender<u32>,
+    /// Whether a command was passed on after [`Trip::Late`].
+    delivered: watch::Sender<bool>,
     connections: AtomicU64,
     /// The links of those who say something in what they send first.
     split_off: Mutex<Vec<(String, Arc<Link>)>>,
@@ -190,6 +192,11 @@ impl Proxy {
         soon("the command that trips the wire", tripped.wait_for(|n| *n >= times)).await.unwrap();
     }
 
+    /// Waits until the command of [`Trip::Late`] has reached the server.
+    pub async fn delivered(&self) {
+        soon("the late command", self.link.delivered.subscribe().wait_for(|has| *has)).await.unwrap();
+    }
+
     /// Connections that were made over this link so far.
     pub fn connections(&self) -> u64 {
         self.link.connections.load(Ordering::Relaxed)
@@ -257,6 +264,7 @@ impl Link {
             state: watch::Sender::default(),
             wire: Mutex::default(),
             tripped: watch::Sender::default(),
+            delivered: watch::Sender::default(),
             connections: AtomicU64::default(),
             split_off: Mutex::default(),
         }
@@ -324,12 +332,12 @@ impl Link {
             if data.is_empty() {
                 return Ok(End::Closed);
             }
-            let mut delay = self.state.borrow().passage(way).delay;
+            let (mut delay, mut is_late) = (self.state.borrow().passage(way).delay, false);
             if way == Way::Replies {
                 delay += std::mem::take(&mut *late.lock().unwrap());
             } else if let Some(trip) = self.trips(data) {
                 match trip {
-                    Trip::Late(time) => delay += time,
+                    Trip::Late(time) => (delay, is_late) = (delay + time, true),
                     Trip::LateReply(time) => *late.lock().unwrap() = time,
                     trip => return Ok(End::Tripped(trip, data.to_vec())),
                 }
@@ -343,6 +351,9 @@ impl Link {
                 return Ok(End::Reset);
             }
             to.write_all(data).await?;
+            if is_late {
+                self.delivered.send_replace(true);
+            }
         }
     }
 

@@ -97,8 +97,7 @@ async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     let transaction = client.transaction().await.unwrap();
     postgres::hold(&transaction, first.lease()).await.unwrap();
     let second = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
-    // Time to get a place in the queue.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    tokio::task::yield_now().await;
     first.release().await.unwrap();
     // The second one must not get the lock meanwhile.
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -115,8 +114,7 @@ async fn a_task_that_outlives_its_call_holds_nothing() {
     let guard = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
     let lease = guard.lease().clone();
     let next = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
-    // Time to get a place in the queue.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    tokio::task::yield_now().await;
     guard.release().await.unwrap();
     let next = soon("the next caller to get the lock", next).await.unwrap().unwrap();
     let transaction = client.transaction().await.unwrap();

@@ -69,8 +69,7 @@ async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool)
     guard.release().await.unwrap();
     waiter.abort();
     drop(waiter.await);
-    // Until the heartbeat arrives.
-    sleep(2 * TIMEOUT).await;
+    link.delivered().await;
     nothing_is_left(&server).await;
 }
 
@@ -80,7 +79,6 @@ async fn a_late_request_does_not_shorten_the_next_lease() {
     link.arm("{k}", 0, Trip::Late(TIMEOUT));
     drop(manager.lock("k").ttl(Duration::from_millis(200)).wait(Duration::from_millis(1)).acquire().await);
     let _guard = manager.lock("k").wait(LONG).acquire().await.unwrap();
-    // Until the late request arrives.
-    sleep(TIMEOUT).await;
+    link.delivered().await;
     assert!(server.pttl(&redis_key("k")).await > 10_000);
 }

@@ -110,7 +110,8 @@ async fn a_lost_answer_fails_only_one_attempt() {
     let manager = over(&five.links).await;
     five.fail(Fault::Dead, 2);
     five.links[2].arm("{k}", 0, Trip::LoseReply(Duration::ZERO));
-    let guard = hold(manager.lock("k")).await;
+    let guard = manager.lock("k").retry(1).acquire().await.unwrap();
+    five.links[2].tripped(1).await;
     assert_eq!(places(&five.servers[2..], "k").await, [true; 3]);
     drop(guard);
     is_free(&five.servers[2..], "k").await;
@@ -137,7 +138,7 @@ async fn a_lost_lock_is_released_on_the_minority() {
     for server in &five.servers[..3] {
         server.set_for(&redis_key("k"), ANOTHER, FOR_EVER).await;
     }
-    assert_eq!(guard.lease().lost().await, LostReason::Gone);
+    assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
     drop(guard);
     eventually("the release", async || five.servers[4].calls().await.contains_key("del")).await;
 }

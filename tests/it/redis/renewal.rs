@@ -36,7 +36,7 @@ async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
     server.del(&redis_key("k1")).await;
     server.query::<()>(cmd("HSET").arg(redis_key("k1")).arg("field").arg("value")).await.unwrap();
     for guard in guards.drain(..2) {
-        assert_eq!(guard.lease().lost().await, LostReason::Gone);
+        assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
     }
     guards.extend(longer);
     assert_renewed(&guards).await;
@@ -91,7 +91,7 @@ async fn a_restart_without_data_loses_all_locks() {
     let guards = join_all(Mode::ALL.map(|mode| hold(mode.lock(&manager, &format!("{mode:?}")).ttl(2 * SHORT)))).await;
     server.restart().await;
     for guard in &guards {
-        assert_eq!(guard.lease().lost().await, LostReason::Gone);
+        assert_eq!(soon("the loss", guard.lease().lost()).await, LostReason::Gone);
     }
     assert_eq!(server.dbsize().await, 0, "a lost lock was taken again");
 }

@@ -178,6 +178,17 @@ async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
     is_freed(&primary, "k").await;
 }
 
+/// The second replica confirms what the new primary answers.
+#[tokio::test]
+async fn confirmed_locks_and_results_survive_a_failover() {
+    let guarded = Guarded::start(2).await;
+    let manager = acks(&guarded.url(), 1).build().await.unwrap();
+    let _guard = hold(manager.lock("k")).await;
+    pay(manager.lock("paid"), 1).await.unwrap();
+    assert!(guarded.fall(Fall::Killed).await.exists(&redis_key("k")).await);
+    assert_eq!(pay(manager.lock("paid").wait(LONG), 2).await.unwrap(), 1);
+}
+
 #[tokio::test]
 async fn conformance() {
     let (primary, _replica) = with_a_replica().await;

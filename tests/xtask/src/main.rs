@@ -14,7 +14,7 @@ Usage: cargo xtask <command>
 
   test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers:
             Debian's packages as root, and Valkey 9 and Redis 8 from conda-forge into target/, if there is micromamba
-  full      the same, then the oldest Rust and `redis`, the semver check, load tests, new seeds, a soak run and planted faults
+  full      the same, then the oldest Rust and `redis`, the semver check, load tests, the drill, new seeds, a soak run and planted faults
   plant     plants faults in a copy of the code, and requires a named test to fail for each
   robustness
             makes faults at random on five topologies, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,

@@ -59,6 +59,9 @@ fn has_openssl() -> bool {
 /// For locks in PostgreSQL, and for the tests of the example service. Debian keeps the programs of a server out of the path, apart
 /// by version.
 fn has_postgres() -> bool {
+    if runs("initdb", "--version") {
+        return true;
+    }
     let Ok(versions) = std::fs::read_dir("/usr/lib/postgresql") else {
         return false;
     };
@@ -66,7 +69,7 @@ fn has_postgres() -> bool {
 }
 
 fn has_pgbouncer() -> bool {
-    Path::new("/usr/sbin/pgbouncer").exists()
+    runs("pgbouncer", "--version") || Path::new("/usr/sbin/pgbouncer").exists()
 }
 
 /// For the dashboard's queries and the alert rules; `promtool` comes with it.

@@ -84,8 +84,10 @@ impl Drop for Folder {
 /// Returns a folder with the data of a new server. The first test on a machine makes it.
 async fn template() -> PathBuf {
     let initdb = program("initdb");
-    let version = initdb.ancestors().nth(2).and_then(Path::file_name).unwrap();
-    let name = format!("distlock-postgres-{}-{}", version.display(), geteuid().as_raw());
+    let mut version = Command::new(&initdb);
+    version.arg("--version");
+    let version = finish(version).await;
+    let name = format!("distlock-postgres-{}-{}", version.split_whitespace().nth(2).unwrap(), geteuid().as_raw());
     let template = std::env::temp_dir().join(name);
     if !template.exists() {
         let folder = create().await;
@@ -118,11 +120,18 @@ pub(super) async fn finish(mut command: Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The path of a program of the newest PostgreSQL. Debian keeps them apart by version.
+/// A program of the PostgreSQL on the PATH, or else of Debian's newest.
 pub(super) fn program(name: &str) -> PathBuf {
+    if let Some(initdb) = on_path("initdb") {
+        return initdb.with_file_name(name);
+    }
     let versions = std::fs::read_dir("/usr/lib/postgresql").expect("no postgresql (`cargo xtask needs` installs it)");
     let mut versions: Vec<_> = versions.flatten().map(|version| version.path()).collect();
     versions.retain(|version| version.join("bin/initdb").exists());
     versions.sort_by_key(|version| version.file_name().and_then(OsStr::to_str).and_then(|it| it.parse::<u32>().ok()));
     versions.pop().expect("no initdb under /usr/lib/postgresql").join("bin").join(name)
+}
+
+pub(super) fn on_path(name: &str) -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| folder.join(name).canonicalize().ok())
 }

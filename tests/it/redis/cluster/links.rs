@@ -28,7 +28,6 @@ async fn a_late_rollback_spares_the_next_attempt() {
     link.tripped(1).await;
     drop(held);
     let _guard = call.await.unwrap();
-    // Until the rollback arrives.
-    sleep(4 * TIMEOUT).await;
+    link.delivered().await;
     assert!(cluster.nodes[0].exists(&redis_key(&keys[0])).await);
 }

@@ -122,8 +122,12 @@ fn launch(folder: &Path, port: u16) -> Child {
     })
 }
 
-/// Debian keeps the programs of a server apart by version.
+/// The folder of the PostgreSQL on the PATH, or else of Debian's newest.
 fn programs() -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if let Some(initdb) = std::env::split_paths(&path).find_map(|folder| folder.join("initdb").canonicalize().ok()) {
+        return initdb.with_file_name("");
+    }
     let versions = std::fs::read_dir("/usr/lib/postgresql").expect("no postgresql (`cargo xtask needs` installs it)");
     let mut folders: Vec<_> = versions.flatten().map(|version| version.path().join("bin")).collect();
     folders.retain(|folder| folder.join("initdb").exists());
