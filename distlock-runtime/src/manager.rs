@@ -65,6 +65,22 @@ impl LockManager {
         LockManager::builder().url(url).build().await
     }
 
+    /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`connect`](Self::connect), and [`LockError::InvalidOption`] if the variable isn't set.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, everything that it has started ends by itself.
+    pub async fn from_env() -> Result<LockManager, LockError> {
+        let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
+        let unset =
+            || crate::error::invalid("url", "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`");
+        LockManager::connect(url.ok_or_else(unset)?).await
+    }
+
     /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in another process.
     pub fn in_memory() -> LockManager {
         LockManager {

@@ -5,6 +5,7 @@ pub(crate) mod memory;
 pub(crate) mod postgres;
 pub(crate) mod redis;
 mod certificates;
+mod url;
 mod waiting;
 mod wakeups;
 mod notes;
@@ -12,3 +13,6 @@ mod notes;
 pub(crate) use self::certificates::Certificates;
 pub use self::memory::MemoryStore;
 pub use self::redis::ServerCheck;
+pub(crate) use self::url::unquoted;
+
+pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! Locks in PostgreSQL: what only this store has.
 
-mod connecting;
+pub(crate) mod connecting;
 mod faults;
 mod migrations;
 pub(crate) mod payments;

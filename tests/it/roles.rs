@@ -14,6 +14,8 @@ const ROLES: &[(&str, Role)] = &[
     ("observing: lock with a broken recorder", crate::observing::broken::lock_with_a_broken_recorder),
     #[cfg(feature = "postgres")]
     ("postgres: pay orders", postgres::payments::pay_orders),
+    #[cfg(feature = "postgres")]
+    ("postgres: from env", postgres::connecting::from_env),
     ("process exit", process_exit::exit),
     ("sentinel: lock on input", redis::sentinel::failover::lock_on_input),
     #[cfg(feature = "tls")]

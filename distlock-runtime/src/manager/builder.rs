@@ -65,7 +65,7 @@ impl LockManagerBuilder {
     /// | `postgres://[user:password@]host[:port][/database]` | a PostgreSQL: see below |
     /// | `memory://` | this process, for tests |
     ///
-    /// The default port is 6379, and 26379 for sentinels. Percent-encode special characters in users and passwords. If your
+    /// The default port is 6379, and 26379 for sentinels. `docs/reference/urls.md` has all parameters and variables. If your
     /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
     /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis doesn't speak RESP3.
     ///
@@ -160,9 +160,9 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long to wait for a connection. Default: 2 s.
+    /// Sets how long to wait for a connection. Default: the `connect_timeout` of a PostgreSQL URL, or 2 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.connect_timeout = timeout;
+        self.settings.connect_timeout = Some(timeout);
         self
     }
 
@@ -331,7 +331,7 @@ impl LockManagerBuilder {
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn build(self) -> Result<LockManager, LockError> {
         self.defaults.check()?;
-        check_timeout("connect_timeout", self.settings.connect_timeout)?;
+        self.settings.connect_timeout.map_or(Ok(()), |timeout| check_timeout("connect_timeout", timeout))?;
         let store = self.source.open(&self.settings)?;
         let owner = self.owner.unwrap_or_else(default_owner);
         check_owner(&owner)?;

@@ -7,12 +7,11 @@ use crate::stores::{Certificates, ServerCheck};
 use crate::{LockError, events};
 
 const PREFIX: &str = "lock:";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Settings {
     pub(super) prefix: String,
     pub(super) schema: Option<String>,
-    pub(super) connect_timeout: Duration,
+    pub(super) connect_timeout: Option<Duration>,
     pub(super) certificates: Certificates,
     pub(super) replica_acks: u32,
     pub(super) skipped_checks: Vec<ServerCheck>,
@@ -23,7 +22,7 @@ impl Default for Settings {
         Settings {
             prefix: PREFIX.to_owned(),
             schema: None,
-            connect_timeout: CONNECT_TIMEOUT,
+            connect_timeout: None,
             certificates: Certificates::default(),
             replica_acks: 0,
             skipped_checks: Vec::new(),
@@ -59,7 +58,7 @@ impl Settings {
         let changed = [
             (prefix != PREFIX).then_some((Setting::Prefix, "prefix")),
             schema.is_some().then_some((Setting::Schema, "schema")),
-            (*connect_timeout != CONNECT_TIMEOUT).then_some((Setting::ConnectTimeout, "connect_timeout")),
+            connect_timeout.is_some().then_some((Setting::ConnectTimeout, "connect_timeout")),
             certificates.option().map(|option| (Setting::Tls, option)),
             (*replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
             (!skipped_checks.is_empty()).then_some((Setting::SkipCheck, "skip_check")),

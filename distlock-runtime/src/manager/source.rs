@@ -6,7 +6,7 @@ use super::settings::Setting::{ConnectTimeout, Prefix, ReplicaAcks, SkipCheck, T
 use super::settings::{Setting, Settings};
 use crate::error::invalid;
 use crate::store::Store;
-use crate::stores::{MemoryStore, redis};
+use crate::stores::{CONNECT_TIMEOUT, MemoryStore, redis, unquoted};
 use crate::{LockError, events};
 
 type Opened = Result<Arc<dyn Store>, LockError>;
@@ -35,7 +35,7 @@ impl Source {
     pub(super) fn open(&self, settings: &Settings) -> Opened {
         match self {
             Source::Unset => Err(invalid("url", "none is set; call `.url(\"redis://host\")` on the builder")),
-            Source::Url(url) => open_url(url, settings),
+            Source::Url(url) => open_url(unquoted(url), settings),
             Source::Redis(source) => open_redis(source, settings),
             Source::Store(store) => settings.check("a store of your own", &[], HARMLESS).map(|()| store.clone()),
         }
@@ -58,7 +58,7 @@ fn open_redis(source: &redis::Source, settings: &Settings) -> Opened {
     settings.check("Redis", &[Prefix, ConnectTimeout, Tls, ReplicaAcks, SkipCheck], &[])?;
     let settings = redis::Settings {
         prefix: settings.prefix.clone(),
-        connect_timeout: settings.connect_timeout,
+        connect_timeout: settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
         certificates: settings.certificates.clone(),
         replica_acks: settings.replica_acks,
         skipped_checks: settings.skipped_checks.clone(),
@@ -71,7 +71,7 @@ fn open_postgres(url: &str, settings: &Settings) -> Opened {
     use crate::stores::postgres;
 
     settings.check("PostgreSQL", &[Setting::Schema, ConnectTimeout, Tls], &[])?;
-    let (schema, certificates) = (settings.schema.as_deref().unwrap_or("public"), &settings.certificates);
+    let (schema, certificates) = (settings.schema.as_deref(), &settings.certificates);
     postgres::open(url, &postgres::Settings { schema, connect_timeout: settings.connect_timeout, certificates })
 }
 

@@ -63,16 +63,10 @@ pub(crate) fn open(source: &Source, settings: &Settings) -> Result<Arc<dyn Store
         ));
     }
     match source {
-        Source::Redlock(urls) => settings.over_several(urls),
-        Source::Url(url) if several::is_one(url) => settings.over_several(&several::each_url(url)?),
-        Source::Url(url) => match urls::check_scheme(url)?.strip_suffix("-cluster") {
-            Some(scheme) => {
-                let access = urls::cluster::access(url, scheme, &settings.certificates, settings.setup())?;
-                let identity = access.setup.identity.clone();
-                Ok(Arc::new(RedisStore::new(Cluster::new(access), identity)))
-            }
-            None => Ok(settings.over_one(urls::target(url, &settings.certificates)?)),
-        },
+        Source::Redlock(urls) => {
+            settings.over_several(&urls.iter().map(|url| urls::normal(url)).collect::<Result<Vec<_>, _>>()?)
+        }
+        Source::Url(url) => settings.at(&urls::normal(url)?),
         Source::Client(client) => {
             settings.certificates.none_for("a client of the `redis` crate has its own")?;
             let client = Certificates::default().client(client.get_connection_info().clone())?;
@@ -89,6 +83,20 @@ impl Settings {
             replica_acks: self.replica_acks,
             checks: Checks::new(self.skipped_checks.clone()),
             identity: Arc::new(Identity::new()),
+        }
+    }
+
+    fn at(&self, url: &str) -> Result<Arc<dyn Store>, LockError> {
+        if several::is_one(url) {
+            return self.over_several(&several::each_url(url)?);
+        }
+        match urls::check_scheme(url)?.strip_suffix("-cluster") {
+            Some(scheme) => {
+                let access = urls::cluster::access(url, scheme, &self.certificates, self.setup())?;
+                let identity = access.setup.identity.clone();
+                Ok(Arc::new(RedisStore::new(Cluster::new(access), identity)))
+            }
+            None => Ok(self.over_one(urls::target(url, &self.certificates)?)),
         }
     }
 

@@ -4,13 +4,14 @@ use std::process::Command;
 
 use distlock::{LockError, ServerCheck};
 use harness::postgres::{Database, Postgres};
+use harness::process::{Child, emit};
 use rstest::rstest;
 
 use super::locks;
 use crate::fixture::builder;
 
 #[rstest]
-#[case("postgres://localhost:port/", "invalid")]
+#[case("postgres://localhost:port/", "`port` must be")]
 #[case("postgres://localhost/?sslmode=always", "`sslmode` must be")]
 #[case("postgres://localhost/?sslrootcert=/no/such/file", "`sslrootcert` can't be read")]
 #[case("postgres://localhost/?sslcert=/etc/hostname", "belong together")]
@@ -117,6 +118,7 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
             true,
         ),
         ("localhost", format!("sslmode=verify-ca&sslrootcert={}", stranger.display()), false),
+        ("localhost", format!("hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}", known.display()), true),
         ("localhost", "sslmode=verify-full".to_owned(), false),
     ] {
         let url = format!("postgres://postgres@{host}:{port}/?{parameters}");
@@ -126,10 +128,63 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
             assert!(!error.is_transient() && error.to_string().contains("certificate"), "{error}");
         }
     }
+    // A rotated file counts for the next connection.
+    let rotated = files.path().join("rotated.pem");
+    std::fs::copy(&known, &rotated).unwrap();
+    let manager = locks(&format!("{}?sslrootcert={}", server.url(), rotated.display())).await;
+    std::fs::copy(&stranger, &rotated).unwrap();
+    server.restart().await;
+    let error = manager.lock("k").retry(5).acquire().await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
     // Whoever sets certificates relies on them, so no connection goes without.
     let plain = builder(Database::create().await.url()).root_certificates(read("ca.pem"));
     assert!(plain.build().await.is_err(), "the server has no TLS");
     // The builder takes certificates, too.
     let url = format!("postgres://postgres@localhost:{port}/?sslmode=verify-full");
     builder(url).root_certificates(read("ca.pem")).build().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_pasted_url_logs_in_and_enforces_tls() {
+    let server = Postgres::options().password("a?b/c@d").start().await;
+    let url = server.url().replace("postgres:/", "PostgreSQL:/");
+    locks(&format!(" '{url}?schema=shop&connection_limit=5'\r\n")).await;
+    server.run("SELECT FROM shop.distlock_locks").await;
+    let error = builder(format!("{url}?sslmode=require")).build().await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("TLS"), "{error}");
+    let folder = server.query("SHOW unix_socket_directories").await.remove(0).remove(0).unwrap();
+    locks(&format!("{url}?host={folder}&sslmode=require")).await;
+}
+
+#[tokio::test]
+async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
+    let first = Postgres::options().setting("default_transaction_read_only", "on").start().await;
+    let second = Postgres::options().password("secret").start().await;
+    let url = second.url_at(&format!("{},{}", first.address(), second.address()));
+    drop(locks(&url).await.lock("k").acquire().await.unwrap());
+    let error = builder(url.replace("secret", "wrong")).build().await.unwrap_err();
+    assert!(
+        !error.is_transient() && ["read-only", "password"].iter().all(|part| error.to_string().contains(part)),
+        "{error}"
+    );
+}
+
+/// A role: connects as its environment says, and reports the outcome.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn from_env(_: &[&str]) {
+    emit(
+        "outcome",
+        distlock::LockManager::from_env().await.map_or_else(|error| error.to_string(), |_| "success".to_owned()),
+    );
+}
+
+#[tokio::test]
+async fn the_environment_is_read() {
+    let server = Postgres::options().password("secret").start().await;
+    let url = format!("postgres://postgres@{}?connect_timeout=60", server.address());
+    for (url, mode, expected) in [("", "", "`DISTLOCK_URL`"), (&url, "", "success"), (&url, "require", "TLS")] {
+        let environment = [("DISTLOCK_URL", url), ("PGPASSWORD", "secret"), ("PGSSLMODE", mode)];
+        let outcome = Child::spawn_with("postgres: from env", &[], &environment).await.event("outcome").await;
+        assert!(outcome.contains(expected), "{outcome}");
+    }
 }

@@ -102,3 +102,9 @@ async fn a_dropped_manager_closes_its_connections() {
     }
     eventually("only our own connection", async || statistic(&server, "connected_clients").await == 1).await;
 }
+
+#[tokio::test]
+async fn a_pasted_url_logs_in() {
+    let server = Server::options().user("app on >a/b?c#d@e ~* +@all").start().await;
+    cycle(&connect(&format!("\"Valkey://app:a/b?c#d@e@{}?family=0\"\n", server.address())).await, "k").await;
+}

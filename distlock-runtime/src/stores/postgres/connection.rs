@@ -7,22 +7,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::config::Host;
+use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, Statement};
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::errors::{explain, explain_connect};
 use super::queries::{COUNT, Query};
-use super::url::hosts;
+use super::target::{Host, Target};
 use crate::store::StoreError;
 use crate::stores::wakeups::Wakeups;
 
@@ -31,13 +31,6 @@ const HEAD_START: Duration = Duration::from_millis(250);
 
 /// How long the next request waits for the answer to the one before. After that, it takes another connection.
 const LONGEST_SETTLING: Duration = Duration::from_millis(300);
-
-/// Whom to connect to, and how.
-pub(super) struct Target {
-    pub(super) config: Config,
-    pub(super) tls: MakeRustlsConnect,
-    pub(super) connect_timeout: Duration,
-}
 
 /// A connection, which a task of its runtime drives.
 pub(super) struct Connection {
@@ -51,16 +44,9 @@ pub(super) struct Connection {
 }
 
 impl Target {
-    /// The hosts, for people.
-    pub(super) fn address(&self) -> String {
-        let hosts = hosts(&self.config).into_iter().map(|(host, port)| name(&host, port));
-        hosts.collect::<Vec<_>>().join(",")
-    }
-
     /// Opens a connection. It wakes those callers that a notification names.
     pub(super) async fn connect(&self, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
-        let hosts = hosts(&self.config);
-        let attempts = in_turn(hosts, |(host, port)| self.connect_to(host, port, wakeups));
+        let attempts = in_turn(self.hosts.iter().collect(), |host| self.connect_to(host, wakeups));
         let late = || {
             let (address, time) = (self.address(), self.connect_timeout);
             StoreError::transient(format!("{address} could not be connected to within {time:?}"))
@@ -68,44 +54,46 @@ impl Target {
         timeout(self.connect_timeout, attempts).await.unwrap_or_else(|_| Err(late()))
     }
 
-    async fn connect_to(&self, host: Host, port: u16, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
-        let address = name(&host, port);
-        let failed = |error| StoreError::transient(format!("{address} could not be connected to ({error})"));
-        match &host {
-            Host::Tcp(host) => {
-                let resolved: Vec<SocketAddr> = lookup_host((host.as_str(), port)).await.map_err(failed)?.collect();
-                in_turn(resolved, async |resolved| {
-                    let stream = TcpStream::connect(resolved).await.map_err(failed)?;
-                    let _ = stream.set_nodelay(true);
-                    let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(15));
-                    let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_interval(Duration::from_secs(5)));
-                    let own = stream.local_addr().ok();
-                    self.log_in(stream, host, own, &address, wakeups).await
-                })
+    async fn connect_to(&self, host: &Host, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
+        let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
+        #[cfg(unix)]
+        if host.address.starts_with('/') {
+            let stream = tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
                 .await
-            }
-            #[cfg(unix)]
-            Host::Unix(folder) => {
-                let path = folder.join(format!(".s.PGSQL.{port}"));
-                let stream = tokio::net::UnixStream::connect(path).await.map_err(failed)?;
-                self.log_in(stream, "localhost", None, &address, wakeups).await
-            }
+                .map_err(failed)?;
+            // As for libpq, `sslmode` doesn't apply to a Unix socket.
+            let mut config = self.config.clone();
+            config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
+            return self.log_in(stream, &config, host, None, wakeups).await;
         }
+        let resolved: Vec<SocketAddr> =
+            lookup_host((host.address.as_str(), host.port)).await.map_err(failed)?.collect();
+        in_turn(resolved, async |resolved| {
+            let stream = TcpStream::connect(resolved).await.map_err(failed)?;
+            let _ = stream.set_nodelay(true);
+            let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(15));
+            let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_interval(Duration::from_secs(5)));
+            let own = stream.local_addr().ok();
+            self.log_in(stream, &self.config, host, own, wakeups).await
+        })
+        .await
     }
 
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         stream: S,
-        host: &str,
+        config: &Config,
+        host: &Host,
         own: Option<SocketAddr>,
-        address: &str,
         wakeups: &Arc<Wakeups>,
     ) -> Result<Connection, StoreError> {
-        let mut tls = self.tls.clone();
-        let tls = MakeTlsConnect::<S>::make_tls_connect(&mut tls, host)
+        let address = host.label.as_str();
+        // The files were usable at the start, so they are being rotated.
+        let mut tls = self.tls.connector().map_err(|error| StoreError::transient(error.to_string()))?;
+        let tls = MakeTlsConnect::<S>::make_tls_connect(&mut tls, &host.name)
             .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
         let (client, mut connection) =
-            self.config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, address))?;
+            config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, address))?;
         let wakeups = wakeups.clone();
         let driver = tokio::spawn(poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
@@ -129,7 +117,7 @@ impl Target {
     }
 }
 
-/// Tries all in turn. Each has a head start before the next. The first that succeeds counts.
+/// Tries all in turn. Each has a head start before the next. The first that succeeds counts, or else all errors.
 async fn in_turn<I, T, F: Future<Output = Result<T, StoreError>>>(
     items: Vec<I>,
     attempt: impl Fn(I) -> F,
@@ -141,25 +129,30 @@ async fn in_turn<I, T, F: Future<Output = Result<T, StoreError>>>(
             attempt(item).await
         })
     });
-    let attempts: Vec<_> = attempts.collect();
-    if attempts.is_empty() {
-        return Err(StoreError::transient("the name of the host has no address"));
+    let (mut attempts, mut errors): (FuturesUnordered<_>, Vec<StoreError>) = (attempts.collect(), Vec::new());
+    while let Some(outcome) = attempts.next().await {
+        match outcome {
+            Ok(first) => return Ok(first),
+            Err(error) => errors.push(error),
+        }
     }
-    select_ok(attempts).await.map(|(first, _)| first)
-}
-
-fn name(host: &Host, port: u16) -> String {
-    match host {
-        Host::Tcp(host) => format!("{host}:{port}"),
-        #[cfg(unix)]
-        Host::Unix(folder) => format!("{}:{port}", folder.display()),
+    if errors.len() < 2 {
+        return Err(errors.pop().unwrap_or_else(|| StoreError::transient("the name of the host has no address")));
     }
+    let mut texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
+    texts.dedup();
+    let text = texts.join("; ");
+    Err(if errors.iter().all(StoreError::is_transient) {
+        StoreError::transient(text)
+    } else {
+        StoreError::permanent(text)
+    })
 }
 
 impl Connection {
     /// Makes sure that the server can keep locks. Returns whether we talk to the server itself: then it sees us under our `own` address.
     async fn check_server(&self, own: Option<SocketAddr>) -> Result<bool, StoreError> {
-        const LOOK: &str = "SELECT host(inet_client_addr()), inet_client_port(), pg_is_in_recovery(), \
+        const LOOK: &str = "SELECT host(inet_client_addr()), inet_client_port(), current_setting('transaction_read_only')::bool, \
                             current_setting('default_transaction_isolation'), current_setting('server_encoding')";
         let address = &self.address;
         let explained = |error| explain(error, address).nothing_done();
@@ -169,7 +162,7 @@ impl Connection {
             seen.as_deref() == Some(own.ip().to_canonical().to_string().as_str()) && port == Some(own.port().into())
         });
         if row.get(2) {
-            return Err(StoreError::transient(format!("{address} is a standby, which takes no writes")));
+            return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
         }
         if row.get::<_, &str>(4) != "UTF8" {
             return Err(StoreError::permanent(format!("the database at {address} doesn't have the encoding UTF8")));

@@ -7,7 +7,8 @@ use deadpool::managed::{Manager, Metrics, Object, Pool, PoolError, RecycleError,
 use tokio::runtime::{self, Handle};
 use tokio::task::AbortHandle;
 
-use super::connection::{Connection, Target};
+use super::connection::Connection;
+use super::target::Target;
 use crate::store::StoreError;
 use crate::stores::wakeups::Wakeups;
 

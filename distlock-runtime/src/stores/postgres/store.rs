@@ -14,10 +14,10 @@ use tokio_postgres::types::ToSql;
 use tracing::{debug, info};
 
 use super::answers::{Answered, column};
-use super::connection::Target;
 use super::migrate::migrate;
 use super::pools::{Opener, Pools};
 use super::queries::{Queries, Query};
+use super::target::Target;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Save, Store,

@@ -47,7 +47,7 @@ pub(super) fn connector(trust: Trust, certificates: &Certificates) -> Result<Mak
         .map_err(unusable)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    let config = match &certificates.client {
+    let mut config = match &certificates.client {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
             let chain = CertificateDer::pem_slice_iter(certificate).filter_map(Result::ok).collect();
@@ -56,6 +56,8 @@ pub(super) fn connector(trust: Trust, certificates: &Certificates) -> Result<Mak
             builder.with_client_auth_cert(chain, key).map_err(unusable)?
         }
     };
+    // `sslnegotiation=direct` needs this.
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(MakeRustlsConnect::new(config))
 }
 

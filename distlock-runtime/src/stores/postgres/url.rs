@@ -1,81 +1,156 @@
-//! Reads URLs, with the parameters that `psql` and other clients know.
+//! Reads a URL and the `PG*` variables into libpq's parameters. No error quotes a value.
 
-use std::str::FromStr;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
 
 use percent_encoding::percent_decode_str;
-use tokio_postgres::Config;
-use tokio_postgres::config::Host;
-use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::tls::{Trust, connector};
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::certificates::Certificates;
+use crate::stores::url::{ENCODE, Parameter, Url, host_and_port};
 
-/// Reads whom to connect to, and how to encrypt that.
-pub(super) fn read(url: &str, certificates: &Certificates) -> Result<(Config, MakeRustlsConnect), LockError> {
-    let (start, query) = url.split_once('?').unwrap_or((url, ""));
-    let (mut certificates, mut mode) = (certificates.clone(), None);
-    let mut client = (None, None);
-    let mut others = Vec::new();
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        match name {
-            "sslmode" => mode = Some(value),
-            "sslrootcert" => certificates.roots = Some(file("sslrootcert", value)?),
-            "sslcert" => client.0 = Some(file("sslcert", value)?),
-            "sslkey" => client.1 = Some(file("sslkey", value)?),
-            _ => others.push(parameter),
-        }
-    }
-    match client {
-        (Some(certificate), Some(key)) => certificates.client = Some((certificate, key)),
-        (None, None) => {}
-        _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
-    }
-    // The modes that check more are ours.
-    let has_certificates = certificates.option().is_some();
-    let (known, trust) = match mode.unwrap_or(if has_certificates { "require" } else { "prefer" }) {
-        "disable" => ("disable", Trust::Anybody),
-        "allow" | "prefer" if certificates.roots.is_none() => ("prefer", Trust::Anybody),
-        "allow" | "prefer" => ("prefer", Trust::Authority),
-        "require" if certificates.roots.is_none() => ("require", Trust::Anybody),
-        "require" | "verify-ca" => ("require", Trust::Authority),
-        "verify-full" => ("require", Trust::AuthorityAndName),
-        _ => {
-            let modes = "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`";
-            return Err(invalid("url", format!("its `sslmode` must be {modes}")));
-        }
-    };
-    if known == "disable" {
-        certificates.none_for("the URL has `sslmode=disable`")?;
-    }
-    let mode = format!("sslmode={known}");
-    others.push(&mode);
-    let mut config = Config::from_str(&format!("{start}?{}", others.join("&"))).map_err(|error| {
-        let form = "it has the form `postgres://[user:password@]host[:port][/database]`";
-        let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
-        invalid("url", format!("{form}, and can't be read otherwise: {cause}"))
-    })?;
-    if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        config.host("localhost");
-    }
-    if config.get_application_name().is_none() {
-        config.application_name("distlock");
-    }
-    Ok((config, connector(trust, &certificates)?))
+/// The parameters that have an effect, each with its variable and its other spellings.
+const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
+    ("host", Some("PGHOST"), &[]),
+    ("hostaddr", Some("PGHOSTADDR"), &[]),
+    ("port", Some("PGPORT"), &[]),
+    ("user", Some("PGUSER"), &[]),
+    ("password", Some("PGPASSWORD"), &[]),
+    ("dbname", Some("PGDATABASE"), &[]),
+    ("schema", None, &[]),
+    ("options", Some("PGOPTIONS"), &[]),
+    ("application_name", Some("PGAPPNAME"), &[]),
+    ("connect_timeout", Some("PGCONNECT_TIMEOUT"), &[]),
+    ("sslmode", Some("PGSSLMODE"), &["ssl-mode"]),
+    ("ssl", Some("PGREQUIRESSL"), &["requiressl"]),
+    ("sslrootcert", Some("PGSSLROOTCERT"), &["ssl-root-cert", "ssl-ca"]),
+    ("sslcert", Some("PGSSLCERT"), &["ssl-cert"]),
+    ("sslkey", Some("PGSSLKEY"), &["ssl-key"]),
+    ("sslnegotiation", Some("PGSSLNEGOTIATION"), &[]),
+    ("channel_binding", Some("PGCHANNELBINDING"), &[]),
+    ("gssencmode", Some("PGGSSENCMODE"), &[]),
+];
+
+/// These tune other clients, or what distlock decides itself: it finds the primary, detects poolers, and times out each request.
+const HARMLESS: &[&str] = &[
+    "client_encoding",
+    "connection_limit",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_retries",
+    "load_balance_hosts",
+    "pgbouncer",
+    "pool_max_conns",
+    "pool_min_conns",
+    "pool_timeout",
+    "socket_timeout",
+    "sslcompression",
+    "sslsni",
+    "statement-cache-capacity",
+    "statement_cache_size",
+    "supa",
+    "target_session_attrs",
+    "tcp_user_timeout",
+];
+
+#[derive(Default)]
+pub(super) struct Parameters {
+    of_url: HashMap<&'static str, Vec<u8>>,
+    of_variables: HashMap<&'static str, String>,
+    /// See [`Url::is_ambiguous`].
+    pub(super) is_ambiguous: bool,
 }
 
-/// The hosts with their ports, as an error names them.
-pub(super) fn hosts(config: &Config) -> Vec<(Host, u16)> {
-    let port = |place: usize| config.get_ports().get(place).or(config.get_ports().first()).copied().unwrap_or(5432);
-    let addresses = config.get_hostaddrs().iter().map(|address| Host::Tcp(address.to_string()));
-    let hosts: Vec<Host> =
-        if config.get_hostaddrs().is_empty() { config.get_hosts().to_vec() } else { addresses.collect() };
-    hosts.into_iter().enumerate().map(|(place, host)| (host, port(place))).collect()
+impl Parameters {
+    /// The query comes before the rest of the URL, and the URL before the variables.
+    pub(super) fn read(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Parameters, LockError> {
+        let url = Url::split(url);
+        let mut read = Parameters { is_ambiguous: url.is_ambiguous(), ..Parameters::default() };
+        for parameter in url.parameters() {
+            read.add(&parameter)?;
+        }
+        let credentials = url.credentials.unwrap_or_default();
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
+        hides_no_mode(database)?;
+        let (hosts, ports): (Vec<_>, Vec<_>) =
+            hosts.split(',').map(host_and_port).map(|(host, port)| (host, port.unwrap_or_default())).unzip();
+        let (hosts, ports) = (hosts.join(","), ports.join(","));
+        for (name, value) in
+            [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)]
+        {
+            read.of_url.entry(name).or_insert_with(|| percent_decode_str(value).collect());
+        }
+        read.of_url.retain(|name, value| !value.is_empty() || *name == "sslmode");
+        if let Some((name, _)) = read
+            .of_url
+            .iter()
+            .find(|(name, value)| value.contains(&0) || **name != "password" && str::from_utf8(value).is_err())
+        {
+            return Err(bad(name, "UTF-8 without NUL"));
+        }
+        let variables = HONOURED.iter().filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
+        read.of_variables = variables.filter(|(_, value)| !value.is_empty()).collect();
+        Ok(read)
+    }
+
+    fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
+        hides_no_mode(parameter.value)?;
+        let (given, value) =
+            (percent_decode_str(parameter.name).decode_utf8_lossy(), percent_decode_str(parameter.value));
+        if let Some(setting) = given.strip_prefix("options[").and_then(|rest| rest.strip_suffix(']')) {
+            let option = format!("{setting}={}", value.decode_utf8_lossy()).replace('\\', r"\\").replace(' ', r"\ ");
+            self.append("options", b' ', format!("-c {option}").bytes());
+            return Ok(());
+        }
+        match HONOURED.iter().find(|(name, _, others)| *name == given || others.contains(&&*given)) {
+            Some((name @ ("host" | "hostaddr" | "port"), ..)) => self.append(name, b',', value),
+            Some(("options", ..)) => self.append("options", b' ', value),
+            Some((name, ..)) => drop(self.of_url.insert(name, value.collect())),
+            None if HARMLESS.contains(&&*given) => {}
+            None => return Err(parameter.unsupported()),
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, name: &'static str, separator: u8, value: impl Iterator<Item = u8>) {
+        self.of_url.entry(name).and_modify(|list| list.push(separator)).or_default().extend(value);
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.in_url(name).or_else(|| self.of_variables.get(name).map(String::as_str))
+    }
+
+    pub(super) fn in_url(&self, name: &str) -> Option<&str> {
+        str::from_utf8(self.of_url.get(name)?).ok()
+    }
+
+    pub(super) fn password(&self) -> Option<&[u8]> {
+        self.of_url.get("password").map(Vec::as_slice).or_else(|| self.get("password").map(str::as_bytes))
+    }
 }
 
-fn file(parameter: &str, path: &str) -> Result<Vec<u8>, LockError> {
-    let path = percent_decode_str(path).decode_utf8_lossy();
-    std::fs::read(&*path).map_err(|error| invalid("url", format!("the file of `{parameter}` can't be read: {error}")))
+/// The error for a parameter's value.
+pub(super) fn bad(name: &str, expected: &str) -> LockError {
+    let variable = HONOURED.iter().find(|known| known.0 == name).and_then(|known| known.1);
+    let default = variable.map(|variable| format!(" (its default is the variable `{variable}`)")).unwrap_or_default();
+    invalid("url", format!("its `{name}` must be {expected}{default}"))
+}
+
+/// After a wrong separator, `sslmode` would become a part of another value, and TLS would not be enforced.
+fn hides_no_mode(text: &str) -> Result<(), LockError> {
+    if ["sslmode=", "ssl-mode=", "ssl=", "sslrootcert="].iter().any(|name| text.contains(name)) {
+        return Err(invalid(
+            "url",
+            format!(
+                "a TLS parameter is inside another value; write `?` before the first parameter and `&` before the others, and {ENCODE}"
+            ),
+        ));
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Reads URLs: what to connect to, and how.
 
 pub(super) mod cluster;
+mod normal;
 mod parts;
 pub(super) mod redlock;
 mod sentinel;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use redis::IntoConnectionInfo;
 
+pub(super) use self::normal::normal;
 use self::parts::Parts;
 use super::transport::client::settled;
 use super::transport::connector::Target;
@@ -26,6 +28,9 @@ pub(crate) const SCHEMES: &[&str] = &[
     "redis-cluster",
     "rediss-cluster",
     "redlock",
+    "valkey",
+    "valkeys",
+    "valkey+unix",
 ];
 
 /// The server or the service that a URL names.

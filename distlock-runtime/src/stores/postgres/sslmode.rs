@@ -1,0 +1,106 @@
+//! What `sslmode` and the certificates ask for.
+
+use tokio_postgres::config::SslMode;
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::tls::{Trust, connector};
+use super::url::{Parameters, bad};
+use crate::LockError;
+use crate::error::invalid;
+use crate::stores::certificates::Certificates;
+
+pub(super) struct Tls {
+    pub(super) mode: SslMode,
+    pub(super) trust: Trust,
+    /// Those of the builder. The files replace them.
+    certificates: Certificates,
+    root_file: Option<String>,
+    client_files: Option<(String, String)>,
+    /// Only if there are no files.
+    cached: Option<MakeRustlsConnect>,
+}
+
+impl Tls {
+    pub(super) fn new(parameters: &Parameters, certificates: &Certificates) -> Result<Tls, LockError> {
+        let name = mode_name(parameters, certificates)?;
+        let mode = match name.as_str() {
+            "disable" => SslMode::Disable,
+            "allow" | "prefer" => SslMode::Prefer,
+            "require" | "verify-ca" | "verify-full" => SslMode::Require,
+            _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
+        };
+        // The variables may be meant for another server. So they replace nothing, and don't make an optional handshake fail.
+        let file = |name, may_default| {
+            if may_default { parameters.get(name) } else { parameters.in_url(name) }.map(str::to_owned)
+        };
+        let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
+        let client_files = match ["sslcert", "sslkey"]
+            .map(|name| file(name, mode != SslMode::Disable && certificates.client.is_none()))
+        {
+            [Some(certificate), Some(key)] => Some((certificate, key)),
+            [None, None] => None,
+            _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
+        };
+        let is_system = root.as_deref() == Some("system");
+        if is_system && mode != SslMode::Require {
+            return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
+        }
+        let has_roots = root.is_some() || certificates.roots.is_some();
+        // A public authority signs for anybody, so its signature proves nothing without the name.
+        let trust = if is_system || name == "verify-full" || name == "verify-ca" && !has_roots {
+            Trust::AuthorityAndName
+        } else if has_roots {
+            Trust::Authority
+        } else {
+            Trust::Anybody
+        };
+        let root_file = root.filter(|_| !is_system);
+        let mut tls = Tls { mode, trust, certificates: certificates.clone(), root_file, client_files, cached: None };
+        tls.cached = Some(tls.connector()?).filter(|_| tls.root_file.is_none() && tls.client_files.is_none());
+        Ok(tls)
+    }
+
+    /// Reads the files again, since they may have been rotated.
+    pub(super) fn connector(&self) -> Result<MakeRustlsConnect, LockError> {
+        if let Some(cached) = &self.cached {
+            return Ok(cached.clone());
+        }
+        let mut certificates = self.certificates.clone();
+        if let Some(path) = &self.root_file {
+            certificates.roots = Some(read("sslrootcert", path)?);
+        }
+        if let Some((certificate, key)) = &self.client_files {
+            certificates.client = Some((read("sslcert", certificate)?, read("sslkey", key)?));
+        }
+        if self.mode == SslMode::Disable {
+            certificates.none_for("the URL has `sslmode=disable`")?;
+        }
+        connector(self.trust, &certificates)
+    }
+}
+
+/// Certificates and `ssl=true` ask for TLS. `PGSSLMODE` can only add to that.
+fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<String, LockError> {
+    let has_ssl = match parameters.get("ssl").map(str::to_ascii_lowercase).as_deref() {
+        Some("true" | "1" | "require") => true,
+        Some("false" | "0") | None => false,
+        Some(_) => return Err(bad("ssl", "`true` or `false`")),
+    };
+    let has_certificates =
+        certificates.option().or(parameters.in_url("sslrootcert")).or(parameters.in_url("sslcert")).is_some()
+            || parameters.get("sslrootcert") == Some("system");
+    let is_asked_for = match parameters.in_url("sslmode") {
+        Some(_) => has_ssl && parameters.in_url("ssl").is_some(),
+        None => has_ssl || has_certificates,
+    };
+    let name = parameters.get("sslmode").unwrap_or("prefer").trim().to_ascii_lowercase();
+    Ok(if is_asked_for && ["disable", "allow", "prefer"].contains(&name.as_str()) {
+        "require".to_owned()
+    } else {
+        name
+    })
+}
+
+fn read(parameter: &str, path: &str) -> Result<Vec<u8>, LockError> {
+    std::fs::read(path).map_err(|error| invalid("url", format!("the file of `{parameter}` can't be read: {error}")))
+}
