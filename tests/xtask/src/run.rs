@@ -21,10 +21,13 @@ pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
 }
 
 /// Runs `foreground` on this terminal, and meanwhile `background` in order.
-pub(crate) fn side_by_side(foreground: Step<'_>, background: &[Step<'_>]) -> Result<(), String> {
+pub(crate) fn side_by_side(
+    foreground: impl FnOnce() -> Result<(), String> + Send,
+    background: &[Step<'_>],
+) -> Result<(), String> {
     thread::scope(|scope| {
         let background = || background.iter().try_for_each(|step| quietly(*step));
-        join(vec![scope.spawn(|| in_order(&[foreground])), scope.spawn(background)])
+        join(vec![scope.spawn(foreground), scope.spawn(background)])
     })
 }
 
