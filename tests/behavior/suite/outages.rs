@@ -7,6 +7,7 @@ use super::*;
 tests![
     acquire_fails_closed(Servers),
     body_stops_before_its_successor_starts(Servers),
+    silent_connections_are_replaced_together(Servers),
     restart_keeps_locks_and_tokens(Servers, Fencing),
     result_is_saved_afterwards(Servers, Results),
     result_outlasts_the_lease(Servers, Results),
@@ -42,6 +43,16 @@ async fn body_stops_before_its_successor_starts(cx: &Context) {
     assert_eq!(lost(call.ended().await), LostReason::Expired);
     cx.servers().end(Outage::Silence).await;
     drop(hold(cx.other.lock("k").wait(LONG)).await);
+}
+
+async fn silent_connections_are_replaced_together(cx: &Context) {
+    let locks = cx.impatient().await;
+    // This fills a connection pool.
+    join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now()))).await;
+    for proxy in cx.servers().proxies() {
+        proxy.forget();
+    }
+    drop(hold(locks.lock("k").retry(7)).await);
 }
 
 async fn restart_keeps_locks_and_tokens(cx: &Context) {

@@ -73,6 +73,8 @@ struct State {
     replies: Passage,
     /// Connections made before the last reset are reset.
     resets: u64,
+    /// Whether they fall silent instead.
+    is_quiet: bool,
 }
 
 #[derive(Clone, Default)]
@@ -162,6 +164,11 @@ impl Proxy {
     /// the server did what it was asked and the client never hears of it. New connections are not touched.
     pub fn reset(&self) {
         self.link.state.send_modify(|state| state.resets += 1);
+    }
+
+    /// The open connections fall silent for good, as when a NAT forgets them. New ones work.
+    pub fn forget(&self) {
+        self.link.state.send_modify(|state| (state.resets, state.is_quiet) = (state.resets + 1, true));
     }
 
     /// Refuses connections and resets those there are, until [`Self::accept`].
@@ -295,6 +302,9 @@ impl Link {
         let end = self.pass_on(&mut client, &mut server, resets).await?;
         match end {
             End::Closed => Ok(()),
+            End::Reset if self.state.borrow().is_quiet => {
+                tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop)
+            }
             End::Reset => client.set_zero_linger(),
             End::Tripped(trip, command) => self.fail(trip, &command, client, server).await,
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distlock::{LockError, LockManager, LostReason, Mode, distributed_lock};
 use harness::eventually::{eventually, soon};
-use harness::postgres::Postgres;
+use harness::postgres::{Pooler, Postgres};
 use harness::proxy::{Proxy, Trip};
 use rstest::rstest;
 
@@ -166,4 +166,19 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
     }
     server.thaw();
     cycle(&locks, "order:0").await;
+}
+
+#[tokio::test]
+async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
+    let server = Postgres::start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    let pooler = Pooler::via(&server, &proxy.address()).await;
+    let url = server.url_at(&pooler.address());
+    let locks = locks(&url).await;
+    proxy.arm("order:42", 0, Trip::LoseReply(Duration::ZERO));
+    drop(locks.lock("order:42").acquire().await);
+    proxy.tripped(1).await;
+    cycle(&locks, "order:42").await;
+    let error = builder(url.replace("postgres@", "nobody@")).build().await.unwrap_err();
+    assert!(!error.is_transient(), "{error}");
 }

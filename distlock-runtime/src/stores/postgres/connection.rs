@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -41,6 +41,10 @@ pub(super) struct Connection {
     prepared: Option<[OnceCell<Statement>; COUNT]>,
     /// Whether there is a request without an answer.
     is_busy: AtomicBool,
+    /// See [`Target::timeouts`].
+    timeouts: Arc<AtomicU64>,
+    /// Their count at the last answer over this connection.
+    survived: AtomicU64,
 }
 
 impl Target {
@@ -109,6 +113,8 @@ impl Target {
             driver: driver.abort_handle(),
             prepared: None,
             is_busy: AtomicBool::new(false),
+            timeouts: self.timeouts.clone(),
+            survived: self.timeouts.load(Ordering::Relaxed).into(),
         };
         if connection.check_server(own).await? {
             connection.prepared = Some(Default::default());
@@ -190,6 +196,10 @@ impl Connection {
 
     /// Waits for the answer to a request that nobody waits for any more. Returns whether the connection can be used again.
     pub(super) async fn is_reusable(&self) -> bool {
+        // A failover or a NAT silences all connections at once. To try each would take longer than a lease.
+        if self.survived.load(Ordering::Relaxed) != self.timeouts.load(Ordering::Relaxed) {
+            return false;
+        }
         // The server carries out the requests of a connection in their order.
         let has_answered = !self.is_busy.load(Ordering::Relaxed) || self.run("", LONGEST_SETTLING).await.is_ok();
         has_answered && !self.client.is_closed()
@@ -231,8 +241,12 @@ impl Connection {
         time: Duration,
     ) -> Result<T, StoreError> {
         self.is_busy.store(true, Ordering::Relaxed);
-        let late = |_| StoreError::unanswered(format!("{} did not answer within {time:?}", self.address));
+        let late = |_| {
+            self.timeouts.fetch_add(1, Ordering::Relaxed);
+            StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
+        };
         let answer = timeout(time, request).await.map_err(late)?;
+        self.survived.store(self.timeouts.load(Ordering::Relaxed), Ordering::Relaxed);
         self.is_busy.store(false, Ordering::Relaxed);
         answer.map_err(|error| self.close_after(error))
     }

@@ -56,6 +56,10 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         )),
         // The server ends our connection. It may have done so after the request.
         &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
+        // pgbouncer has one code for all its errors.
+        &SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => StoreError::permanent(text),
+        // A pooler has lost its connection to the server, perhaps after the commit.
+        _ if code.code().starts_with("08") => StoreError::interrupted(text),
         // Our own mistakes, wrong passwords, missing databases, exceeded limits and exceptions of triggers.
         _ if ["0A", "22", "23", "28", "3D", "42", "54", "DL", "P0"]
             .iter()

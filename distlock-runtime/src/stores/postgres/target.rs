@@ -1,6 +1,8 @@
 //! Whom to connect to, and how: the checked form of a URL's parameters.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio_postgres::Config;
@@ -19,6 +21,8 @@ pub(super) struct Target {
     pub(super) config: Config,
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
+    /// How many requests have timed out, on all connections.
+    pub(super) timeouts: Arc<AtomicU64>,
 }
 
 pub(super) struct Host {
@@ -40,7 +44,7 @@ impl Target {
         let connect_timeout = settings.connect_timeout.or(of_url).unwrap_or(CONNECT_TIMEOUT);
         let (tls, mut config) = (Tls::new(parameters, settings.certificates)?, login(parameters)?);
         config.ssl_mode(tls.mode);
-        Ok(Target { hosts: hosts(parameters)?, config, tls, connect_timeout })
+        Ok(Target { hosts: hosts(parameters)?, config, tls, connect_timeout, timeouts: Arc::default() })
     }
 
     /// The hosts, for messages.

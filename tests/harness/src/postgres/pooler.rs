@@ -19,9 +19,14 @@ pub struct Pooler {
 
 impl Pooler {
     pub async fn start(server: &Postgres) -> Pooler {
+        Pooler::via(server, &server.address()).await
+    }
+
+    /// Reaches the server at another address, that of a proxy.
+    pub async fn via(server: &Postgres, address: &str) -> Pooler {
         for _ in 0..5 {
             let port = free_port();
-            let mut pooler = Pooler { port, process: launch(server, port).await };
+            let mut pooler = Pooler { port, process: launch(server, address, port).await };
             if pooler.comes_up().await {
                 return pooler;
             }
@@ -55,7 +60,7 @@ impl Drop for Pooler {
     }
 }
 
-async fn launch(server: &Postgres, port: u16) -> Child {
+async fn launch(server: &Postgres, address: &str, port: u16) -> Child {
     let folder = server.folder.path();
     // Connections that nobody uses are closed soon, since each test has a database of its own.
     let settings = format!(
@@ -71,7 +76,7 @@ pool_mode = transaction
 max_client_conn = 1000
 server_idle_timeout = 3
 ",
-        server.port,
+        address.rsplit_once(':').unwrap().1,
         folder.join("users").display()
     );
     server.folder.write("pgbouncer.ini", settings.as_bytes());
