@@ -38,6 +38,13 @@ async fn a_dead_or_plain_seed_is_named() {
     let error = async || builder(format!("redis-cluster://{}", server.address())).build().await.unwrap_err();
     let plain = error().await;
     assert!(!plain.is_transient() && plain.to_string().contains("cluster support disabled"), "{plain}");
+    server.freeze();
+    assert!(
+        soon("the timeout", LockManager::connect(format!("redis-cluster://{}", server.address())))
+            .await
+            .unwrap_err()
+            .is_transient()
+    );
     server.kill();
     let dead = error().await;
     assert!(dead.is_transient() && dead.to_string().contains(&server.address()), "{dead}");

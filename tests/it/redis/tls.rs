@@ -149,6 +149,7 @@ async fn all_connections_use_tls() {
     until_renewed(&secure.server, "k").await;
     let waiting = tokio::spawn(waiter.lock("k").wait(FOR_EVER).fencing_token(true).acquire());
     eventually("the subscription", async || channels(&secure.server).await.len() == 1).await;
+    assert!(secure.server.kill_clients("normal").await > 0);
     call.finished().await.unwrap();
     soon("the waiter", waiting).await.unwrap().unwrap().release().await.unwrap();
     let error = locks(secure.builder().replica_acks(1).command_timeout(3 * TIMEOUT)).await.unwrap_err();
