@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::tls::MakeTlsConnect;
@@ -34,7 +34,7 @@ const LONGEST_SETTLING: Duration = Duration::from_millis(300);
 
 /// A connection, which a task of its runtime drives.
 pub(super) struct Connection {
-    client: Client,
+    client: Arc<Client>,
     address: String,
     driver: AbortHandle,
     /// What was prepared over this connection. Nothing if a pooler may stand between, which gives each request to another connection.
@@ -43,8 +43,10 @@ pub(super) struct Connection {
     is_busy: AtomicBool,
     /// See [`Target::timeouts`].
     timeouts: Arc<AtomicU64>,
-    /// Their count at the last answer over this connection.
+    /// Their count at the last answer or ping over this connection.
     survived: AtomicU64,
+    /// Ends with whether the ping was answered.
+    ping: Mutex<Option<JoinHandle<bool>>>,
 }
 
 impl Target {
@@ -108,7 +110,8 @@ impl Target {
             Poll::Ready(())
         }));
         let mut connection = Connection {
-            client,
+            client: Arc::new(client),
+            ping: Mutex::default(),
             address: address.to_owned(),
             driver: driver.abort_handle(),
             prepared: None,
@@ -194,10 +197,22 @@ impl Connection {
         self.prepared.is_some()
     }
 
+    /// Starts a ping if another connection has timed out since this one's last answer.
+    pub(super) fn ping_if_suspect(&self) {
+        let timeouts = self.timeouts.load(Ordering::Relaxed);
+        if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
+            let client = self.client.clone();
+            let ping = async move { matches!(timeout(LONGEST_SETTLING, client.batch_execute("")).await, Ok(Ok(()))) };
+            *self.ping.lock().unwrap_or_else(PoisonError::into_inner) = Some(tokio::spawn(ping));
+        }
+    }
+
     /// Waits for the answer to a request that nobody waits for any more. Returns whether the connection can be used again.
     pub(super) async fn is_reusable(&self) -> bool {
-        // A failover or a NAT silences all connections at once. To try each would take longer than a lease.
-        if self.survived.load(Ordering::Relaxed) != self.timeouts.load(Ordering::Relaxed) {
+        let ping = self.ping.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(ping) = ping
+            && !ping.await.unwrap_or(false)
+        {
             return false;
         }
         // The server carries out the requests of a connection in their order.

@@ -71,6 +71,11 @@ impl Pools {
     /// If the future is dropped while it connects, that goes on, and the next caller gets the connection.
     pub(super) async fn get(&self) -> Result<Object<Opener>, StoreError> {
         let pool = self.pool()?;
+        // A failover or a NAT silences all connections at once. To try one after the other would take longer than a lease.
+        pool.retain(|idle, _| {
+            idle.ping_if_suspect();
+            true
+        });
         let status = pool.status();
         let connection = if status.available > 0 || status.size >= status.max_size {
             pool.get().await
