@@ -43,7 +43,8 @@ impl<'a> Url<'a> {
         let mut may_be_secret = self.is_ambiguous() || self.query.contains('@');
         self.query.split('&').filter(|text| !text.is_empty()).map(move |text| {
             let (name, value) = text.split_once('=').unwrap_or((text, ""));
-            let parameter = Parameter { name, value, may_be_secret };
+            let is_plain = text.contains('=') && name.chars().all(|c| c.is_ascii_alphabetic() || "_-".contains(c));
+            let parameter = Parameter { name, value, may_be_secret: may_be_secret || !is_plain };
             // A password's `&` looks like the start of a parameter.
             may_be_secret |= name.contains("pass");
             parameter
@@ -56,10 +57,7 @@ impl Parameter<'_> {
         if self.may_be_secret {
             return invalid("url", format!("it has an unknown parameter; remove it, or {ENCODE}"));
         }
-        invalid(
-            "url",
-            format!("its parameter `{:.64}` is not supported; remove it", self.name.escape_debug().to_string()),
-        )
+        invalid("url", format!("its parameter `{:.64}` is not supported; remove it", self.name))
     }
 }
 
@@ -74,7 +72,8 @@ fn length_of_credentials(text: &str) -> usize {
 fn has_query(text: &str) -> bool {
     let Some((location, query)) = text.split_once('?') else { return false };
     let mut hosts = location.split('/').next().unwrap_or_default().split(',');
-    query.contains('=') && hosts.all(|host| host_and_port(host).1.is_none_or(|port| port.parse::<u16>().is_ok()))
+    query.contains("password=")
+        || query.contains('=') && hosts.all(|host| host_and_port(host).1.is_none_or(|port| port.parse::<u16>().is_ok()))
 }
 
 pub(super) fn host_and_port(text: &str) -> (&str, Option<&str>) {

@@ -13,7 +13,7 @@ use crate::fixture::builder;
 #[rstest]
 #[case("postgres://localhost:port/", "`port` must be")]
 #[case("postgres://localhost/?sslmode=always", "`sslmode` must be")]
-#[case("postgres://localhost/?sslrootcert=/no/such/file", "`sslrootcert` can't be read")]
+#[case("postgres://localhost/?sslrootcert=/no/such/file", "`sslrootcert` must be a readable file")]
 #[case("postgres://localhost/?sslcert=/etc/hostname", "belong together")]
 #[case("postgres://localhost/?colour=green", "colour")]
 #[case("postgre://localhost/", "`postgres://`")]

@@ -29,16 +29,16 @@ impl Tls {
             "require" | "verify-ca" | "verify-full" => SslMode::Require,
             _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
         };
-        // The variables may be meant for another server. So they replace nothing, and don't make an optional handshake fail.
+        // The variables replace nothing of the builder, and count only where TLS is enforced.
         let file = |name, may_default| {
             if may_default { parameters.get(name) } else { parameters.in_url(name) }.map(str::to_owned)
         };
         let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
         let client_files = match ["sslcert", "sslkey"]
-            .map(|name| file(name, mode != SslMode::Disable && certificates.client.is_none()))
+            .map(|name| file(name, mode == SslMode::Require && certificates.client.is_none()))
         {
             [Some(certificate), Some(key)] => Some((certificate, key)),
-            [None, None] => None,
+            _ if parameters.in_url("sslcert").or(parameters.in_url("sslkey")).is_none() => None,
             _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
         };
         let is_system = root.as_deref() == Some("system");
@@ -56,6 +56,9 @@ impl Tls {
         };
         let root_file = root.filter(|_| !is_system);
         let mut tls = Tls { mode, trust, certificates: certificates.clone(), root_file, client_files, cached: None };
+        if is_system {
+            tls.certificates.roots = None;
+        }
         tls.cached = Some(tls.connector()?).filter(|_| tls.root_file.is_none() && tls.client_files.is_none());
         Ok(tls)
     }
@@ -102,5 +105,5 @@ fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<Str
 }
 
 fn read(parameter: &str, path: &str) -> Result<Vec<u8>, LockError> {
-    std::fs::read(path).map_err(|error| invalid("url", format!("the file of `{parameter}` can't be read: {error}")))
+    std::fs::read(path).map_err(|error| bad(parameter, &format!("a readable file: {error}")))
 }

@@ -77,7 +77,7 @@ impl Parameters {
         let credentials = url.credentials.unwrap_or_default();
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
-        hides_no_mode(database)?;
+        hides_no_parameter(database)?;
         let (hosts, ports): (Vec<_>, Vec<_>) =
             hosts.split(',').map(host_and_port).map(|(host, port)| (host, port.unwrap_or_default())).unzip();
         let (hosts, ports) = (hosts.join(","), ports.join(","));
@@ -86,7 +86,7 @@ impl Parameters {
         {
             read.of_url.entry(name).or_insert_with(|| percent_decode_str(value).collect());
         }
-        read.of_url.retain(|name, value| !value.is_empty() || *name == "sslmode");
+        read.of_url.retain(|name, value| !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding");
         if let Some((name, _)) = read
             .of_url
             .iter()
@@ -96,11 +96,14 @@ impl Parameters {
         }
         let variables = HONOURED.iter().filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
         read.of_variables = variables.filter(|(_, value)| !value.is_empty()).collect();
+        if read.in_url("host").is_some() {
+            read.of_variables.remove("hostaddr");
+        }
         Ok(read)
     }
 
     fn add(&mut self, parameter: &Parameter<'_>) -> Result<(), LockError> {
-        hides_no_mode(parameter.value)?;
+        hides_no_parameter(parameter.value)?;
         let (given, value) =
             (percent_decode_str(parameter.name).decode_utf8_lossy(), percent_decode_str(parameter.value));
         if let Some(setting) = given.strip_prefix("options[").and_then(|rest| rest.strip_suffix(']')) {
@@ -142,15 +145,12 @@ pub(super) fn bad(name: &str, expected: &str) -> LockError {
     invalid("url", format!("its `{name}` must be {expected}{default}"))
 }
 
-/// After a wrong separator, `sslmode` would become a part of another value, and TLS would not be enforced.
-fn hides_no_mode(text: &str) -> Result<(), LockError> {
-    if ["sslmode=", "ssl-mode=", "ssl=", "sslrootcert="].iter().any(|name| text.contains(name)) {
-        return Err(invalid(
-            "url",
-            format!(
-                "a TLS parameter is inside another value; write `?` before the first parameter and `&` before the others, and {ENCODE}"
-            ),
-        ));
+/// After a wrong separator, a parameter becomes a part of another value. Then TLS is not enforced, or the server quotes the password.
+fn hides_no_parameter(text: &str) -> Result<(), LockError> {
+    let mut names = text.split(['?', '&', ';', ',', ' ']).skip(1).filter_map(|part| Some(part.split_once('=')?.0));
+    if names.any(|name| name.starts_with("ssl") || ["requiressl", "channel_binding", "password"].contains(&name)) {
+        let fix = "write `?` before the first parameter and `&` before the others";
+        return Err(invalid("url", format!("a parameter is inside another value; {fix}, and {ENCODE}")));
     }
     Ok(())
 }

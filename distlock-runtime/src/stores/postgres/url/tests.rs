@@ -33,7 +33,10 @@ fn login_and_hosts() {
         ("postgres://u:p@/d?host=a&host=b&port=1,2", "u p a:1,b:2 d"),
         ("postgres://u:p@h/d?pgbouncer=true&supa=x&gssencmode=disable&target_session_attrs=primary", "u p h:5432 d"),
         ("PGHOST=h PGPORT=1 PGUSER=u PGPASSWORD=p PGDATABASE=d postgres://", "u p h:1 d"),
-        ("PGHOST=x PGPORT=9 PGUSER=x PGPASSWORD=x PGDATABASE=x postgres://u:p@h:1/d", "u p h:1 d"),
+        (
+            "PGHOSTADDR=::1 PGSSLCERT=x PGHOST=x PGPORT=9 PGUSER=x PGPASSWORD=x PGDATABASE=x postgres://u:p@h:1/d",
+            "u p h:1 d",
+        ),
     ] {
         let target = read(url).unwrap();
         let (config, hosts) = (&target.config, target.address());
@@ -76,6 +79,10 @@ fn refusals_name_the_cause() {
         ("postgres://h?sslcrl=x", "`sslcrl` is not supported"),
         ("postgres://h?password=a&b", "percent-encode"),
         ("postgres://h?gssencmode=require", "GSSAPI"),
+        ("postgres://h?sslmode=require&sslrootcert=", "readable file"),
+        ("postgres://h?ssl", "`ssl` must be"),
+        ("postgres://h?user=u;password=p", "inside another value"),
+        ("postgres://h?password:p", "an unknown parameter"),
         ("postgres://h?sslmode=", "`sslmode` must be"),
         ("postgres://h?pgbouncer=true?sslmode=require", "inside another value"),
         ("postgres://h/d&sslmode=require", "inside another value"),
@@ -94,9 +101,13 @@ fn no_password_is_shown_or_weakens_tls() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..5_000 {
         let password = random_password(&mut random);
-        for (form, breaks) in
-            [("u:*@h/d?", '@'), ("u:*@h:1,i?", '@'), ("h:1/d?password=*&", '&'), ("u@h?password=*&", '&')]
-        {
+        for (form, breaks) in [
+            ("u:*@h/d?", '@'),
+            ("u:*@h:1,i?", '@'),
+            ("h:1/d?password=*&", '&'),
+            ("h:/d?password=*&", '&'),
+            ("u@h?password=*&", '&'),
+        ] {
             let url = format!("postgres://{}sslmode=require", form.replace('*', &password));
             let target = read(&url);
             let text = target.as_ref().map_or_else(Clone::clone, Target::address);

@@ -65,7 +65,10 @@ fn is_needed(parameter: &Parameter<'_>, has_tls: bool) -> Result<bool, LockError
             .then_some(false)
             .ok_or_else(|| invalid("url", format!("its `{name}` asks for TLS, so it must begin with `rediss://`"))),
         ("ssl_cert_reqs", "none" | "cert_none") => Err(invalid("url", INSECURE)),
-        (name, _) if HARMLESS.contains(&name) => Ok(false),
+        (name, _) if HARMLESS.contains(&name) && !parameter.value.contains('=') => Ok(false),
+        (name, _) if HARMLESS.contains(&name) => {
+            Err(invalid("url", format!("its `{name}` contains another parameter; separate them with `&`")))
+        }
         _ => Err(parameter.unsupported()),
     }
 }
@@ -92,6 +95,7 @@ mod tests {
     #[test]
     fn refusals_name_the_cause() {
         for (url, cause) in [
+            ("redis://h?timeout=5?ssl=true", "separate them"),
             ("redis://h?db=2", "`db`"),
             ("redis://h?ssl=True", "`rediss://`"),
             ("rediss://h?ssl_cert_reqs=none", "root_certificates"),
