@@ -1,7 +1,7 @@
 //! The rules that every store must keep, as tests: call [`check`] in a test of your store.
 //!
 //! A store is asked only for what it has: see [`Store::check`] and [`Store::wait`]. Each rule has keys of its own and leaves none behind,
-//! so others may use the store meanwhile. All rules together take about ten seconds, because some wait for leases to end.
+//! so others may use the store meanwhile. All rules together take about 15 seconds, because some wait for leases to end.
 
 // A broken rule panics, as in any test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::missing_panics_doc, clippy::panic)]
@@ -37,7 +37,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// How long a rule waits for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Checks all rules, at the same time, on the running Tokio runtime.
+/// Checks all rules on the running Tokio runtime.
 ///
 /// # Panics
 ///
@@ -54,16 +54,21 @@ pub async fn check(store: Arc<dyn Store>) {
         exclusive::rules(&store),
         fencing::rules(&store),
         shared::rules(&store),
-        waiting::rules(&store),
         results::rules(&store),
         managed::rules(&store),
     ];
-    for Rule { name, task } in rules.into_iter().flatten() {
+    all_hold(rules.into_iter().flatten()).await;
+    // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
+    all_hold(waiting::rules(&store)).await;
+    background.abort();
+}
+
+async fn all_hold(rules: impl IntoIterator<Item = Rule>) {
+    for Rule { name, task } in rules {
         if let Err(error) = task.await {
             panic!("the store breaks the rule `{}`: {}", name.replace('_', " "), text(error.into_panic()));
         }
     }
-    background.abort();
 }
 
 /// The text of a panic.

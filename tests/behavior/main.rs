@@ -94,17 +94,19 @@ impl Store {
 
     fn trials(self) -> Vec<Trial> {
         let store = Arc::new(self);
-        let mut trials: Vec<_> = suite::all().map(|test| store.clone().trial(test)).collect();
-        if store.is_missing && std::env::var("CI").is_ok_and(|ci| ci == "true") {
-            let fail = || Err("CI must test every store; `cargo xtask needs` installs this one".into());
-            trials.push(Trial::test(format!("{}::is_installed", store.name), fail));
+        if store.is_missing {
+            eprintln!(
+                "`{}` is not in target/tools, so its tests can't run; `cargo xtask needs` installs it",
+                store.name
+            );
         }
-        trials
+        suite::all().map(|test| store.clone().trial(test)).collect()
     }
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = test.path.replace("behavior::suite", self.name);
-        let is_ignored = self.is_missing || !test.needs.iter().all(|need| self.capabilities.contains(need));
+        let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
+        let is_ignored = self.is_missing && !is_ci || !test.needs.iter().all(|need| self.capabilities.contains(need));
         // The thread's name tells whose panic is in the output.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {
@@ -116,6 +118,7 @@ impl Store {
 
     #[tokio::main(flavor = "current_thread")]
     async fn run(&self, test: &Test) {
+        assert!(!self.is_missing, "the server is missing; `cargo xtask needs` installs it");
         let fixture = if test.needs.contains(&Servers) {
             (self.start)(Route::Proxied).await
         } else {

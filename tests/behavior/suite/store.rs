@@ -29,12 +29,18 @@ async fn capabilities(cx: &Context) {
         ];
         for (capability, name, outcome) in outcomes {
             let is_refused = matches!(outcome, Err(LockError::InvalidOption { option, .. }) if option == name);
-            assert!(if cx.has(capability) { outcome.is_ok() } else { is_refused }, "{capability:?}: {outcome:?}");
+            assert!(outcome.is_ok() || is_refused, "{capability:?}: {outcome:?}");
+            assert_declared(cx, capability, outcome.is_ok());
         }
     }
-    assert_eq!(cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some(), cx.has(Capability::Queue));
-    assert_eq!(cx.has(Capability::Shared) && reserves(cx).await, cx.has(Capability::Reservations));
-    assert_eq!(cx.fixture.servers().is_some(), cx.has(Capability::Servers));
+    assert_declared(cx, Capability::Queue, cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some());
+    assert_declared(cx, Capability::Reservations, cx.has(Capability::Shared) && reserves(cx).await);
+    assert_declared(cx, Capability::Servers, cx.fixture.servers().is_some());
+}
+
+fn assert_declared(cx: &Context, capability: Capability, has_it: bool) {
+    let fact = if has_it { "has" } else { "lacks" };
+    assert!(cx.has(capability) == has_it, "the store {fact} `{capability:?}`; correct its line in `stores()`");
 }
 
 /// A reservation has no owner. A position in the queue has one.

@@ -18,7 +18,7 @@ const BUILD: &[Step<'_>] = &[
 ];
 
 /// This is one call of cargo, because a second one would wait for the build folder while clippy has it.
-const TESTS: &str = cargo!("SIM_COUNT=3000"; test "--quiet --no-fail-fast --tests");
+const TESTS: &str = cargo!(test "--quiet --no-fail-fast --tests");
 
 /// These compute, while the tests on real servers mostly wait. The first uses another build folder, so the tests can start.
 const BACKGROUND: &[Step<'_>] = &[
@@ -28,6 +28,7 @@ const BACKGROUND: &[Step<'_>] = &[
     ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
     ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
     ("documentation tests", cargo!(test "--doc")),
+    ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
     ("packages", "cargo package --no-verify --allow-dirty -p distlock-macros -p distlock-runtime -p distlock"),
     ("quickstart", "examples/quickstart"),
     (
