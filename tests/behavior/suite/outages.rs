@@ -56,7 +56,10 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
 }
 
 async fn restart_keeps_locks_and_tokens(cx: &Context) {
-    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&cx.locks, &["k"]).await);
+    let earlier = cx.manager().await;
+    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&earlier, &["k"]).await);
+    // A release returns with a quorum. The snapshot of a slower server would bring its value back.
+    earlier.shutdown(LONG).await;
     cx.servers().restart().await;
     assert!(token_of(&cx.other, &["k"]).await > before);
     assert_eq!(refused(cx.other.lock("held").retry(3)).await, "ours");
