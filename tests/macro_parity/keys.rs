@@ -7,6 +7,7 @@ use distlock::LockError;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+use proptest::test_runner::RngSeed;
 
 /// Few characters, of others that an encoding could trip over, so that a collision would soon be found.
 const TRICKY: &[char] =
@@ -104,7 +105,7 @@ fn pairs(texts: &[String]) -> impl Iterator<Item = [String; 2]> {
 const HARMLESS: &[char] = &[':', '/', '%', 'A', '2', 'é'];
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn different_values_of_tricky_characters_give_different_keys(call in calls(text(TRICKY, 1..5))) {

@@ -71,6 +71,8 @@ impl Scratch {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let output = Command::new(cargo)
             .args([command, "--workspace", "--keep-going", "--offline", "--message-format=json"])
+            // Cargo caches the warnings of a crate, but builds one with denied lints again each time.
+            .args(if command == "clippy" { &["--", "--cap-lints=warn"][..] } else { &[] })
             .current_dir(&self.folder)
             // In the same folder and with the same profile, clippy on the workspace finds most dependencies checked.
             .env("CARGO_TARGET_DIR", Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap())

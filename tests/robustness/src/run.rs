@@ -30,7 +30,14 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let mut verdicts = Vec::new();
     for (topology, time) in topologies {
         let begin = Instant::now();
-        let report = one(settings, topology, seed, time).await;
+        let mut report = one(settings, topology, seed, time).await;
+        // A slow machine needs longer for the same calls. A run with a violation is never repeated.
+        for factor in [2, 4] {
+            if report.verdict(None) == Verdict::TooLittle {
+                println!("{}: too little happened, so it runs {factor} times as long", topology.name());
+                report = one(settings, topology, seed, time * factor).await;
+            }
+        }
         tell(settings, &report);
         verdicts.push(report.verdict(settings.plant));
         println!("  {:.0} s in all", begin.elapsed().as_secs_f64());
