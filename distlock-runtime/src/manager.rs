@@ -56,7 +56,7 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if the URL can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within two seconds.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default two seconds.
     ///
     /// # Cancel safety
     ///
