@@ -132,6 +132,15 @@ pub enum LockError {
     AlreadyInstalled,
     /// The lock manager is shutting down, or has shut down.
     ShuttingDown,
+    /// The call would have to wait, and [`max_waiters`](crate::LockManagerBuilder::max_waiters) calls already do. The function didn't
+    /// run. For a web service, this is a 503.
+    #[non_exhaustive]
+    Overloaded {
+        /// The key of the lock.
+        key: String,
+        /// The limit that was reached.
+        max_waiters: usize,
+    },
 }
 
 /// Tells how a lock was lost.
@@ -172,11 +181,11 @@ impl LockError {
         matches!(self, LockError::InvalidKey { .. })
     }
 
-    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, or the store didn't
+    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, too many calls wait, or the store didn't
     /// answer. A lost lock isn't transient, because the function has run in part.
     pub fn is_transient(&self) -> bool {
         match self {
-            LockError::Busy { .. } => true,
+            LockError::Busy { .. } | LockError::Overloaded { .. } => true,
             LockError::Store { source, .. } => source.is_transient(),
             _ => false,
         }

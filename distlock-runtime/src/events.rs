@@ -4,6 +4,7 @@
 //! Levels: debug for what is usual, info for what works again, warn for what was refused or is late, error for a lost lock.
 
 mod context;
+mod failures;
 mod listener;
 mod mistakes;
 #[cfg(feature = "metrics")]
@@ -16,6 +17,7 @@ use std::time::Duration;
 use tracing::{debug, error, warn};
 
 pub(crate) use self::context::{CallContext, ShownKeys};
+pub(crate) use self::failures::{FailureLog, not_connected};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, setting_ignored};
@@ -135,7 +137,7 @@ impl Reporter<'_> {
     /// A result couldn't be saved yet.
     pub(crate) fn saving_failed(self, error: &StoreError) {
         let text = "the result of the call couldn't be saved, trying again";
-        if self.context.is_first_failure() {
+        if self.context.warns_of_failure() {
             event!(warn, self, "not saved yet", { error = self.text(error), }, "{text}");
         } else {
             event!(debug, self, "not saved yet", { error = self.text(error), }, "{text}");
@@ -163,16 +165,16 @@ impl Reporter<'_> {
 
     pub(crate) fn failed(self, error: &StoreError) {
         self.tell(Event::Failed(error));
-        if self.context.is_first_failure() {
+        if self.context.warns_of_failure() {
             event!(warn, self, "failed", { error = self.text(error), }, "request for the lock failed");
         } else {
-            event!(debug, self, "failed", { error = self.text(error), }, "request for the lock failed again");
+            event!(debug, self, "failed", { error = self.text(error), }, "request for the lock failed");
         }
     }
 
     pub(crate) fn late_grant(self) {
         self.tell(Event::Failed(&"it was granted after its lease had ended"));
-        event!(warn, self, "late", {}, "lock granted after its lease had ended; not used");
+        self.warn_within_budget("late", "lock granted after its lease had ended; not used");
     }
 
     /// The renewal was this much later than it was due.
@@ -184,10 +186,10 @@ impl Reporter<'_> {
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
         self.tell(Event::RenewalFailed { error, remaining });
-        if self.context.is_first_failure() {
+        if self.context.warns_of_failure() {
             event!(warn, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed, trying again until the lease ends");
         } else {
-            event!(debug, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed again");
+            event!(debug, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed");
         }
     }
 
@@ -210,10 +212,10 @@ impl Reporter<'_> {
 
     pub(crate) fn release_failed(self, error: &StoreError) {
         self.tell(Event::ReleaseFailed(error));
-        if self.context.is_first_failure() {
+        if self.context.warns_of_failure() {
             event!(warn, self, "unknown", { error = self.text(error), }, "release failed, trying again until the key has expired");
         } else {
-            event!(debug, self, "unknown", { error = self.text(error), }, "release failed again");
+            event!(debug, self, "unknown", { error = self.text(error), }, "release failed");
         }
     }
 
@@ -225,7 +227,15 @@ impl Reporter<'_> {
 
     pub(crate) fn left_to_expire(self, why: &str) {
         self.tell(Event::CleanedUp(CleanUp::LeftToExpire));
-        event!(warn, self, "left", {}, "lock could not be freed and is left to expire: {why}");
+        self.warn_within_budget("left", &format!("lock could not be freed and is left to expire: {why}"));
+    }
+
+    fn warn_within_budget(self, result: &str, text: &str) {
+        if self.context.failures.allows_warning() {
+            event!(warn, self, result, {}, "{text}");
+        } else {
+            event!(debug, self, result, {}, "{text}");
+        }
     }
 
     /// What the log calls a lock that several may hold.

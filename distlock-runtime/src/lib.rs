@@ -12,6 +12,7 @@ mod manager;
 mod call;
 mod queue;
 mod lease;
+mod admission;
 mod request;
 mod events;
 pub mod store;
@@ -27,6 +28,7 @@ mod key;
 mod backoff;
 mod fence;
 mod token;
+mod gauge;
 mod clock;
 mod task;
 #[cfg(test)]

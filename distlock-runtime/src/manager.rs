@@ -1,5 +1,6 @@
 pub(crate) mod scope;
 mod builder;
+mod health;
 mod source;
 mod settings;
 mod request;
@@ -63,6 +64,15 @@ impl LockManager {
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn connect(url: impl Into<String>) -> Result<LockManager, LockError> {
         LockManager::builder().url(url).build().await
+    }
+
+    /// Returns a lock manager for `url` at once, and connects in the background. See [`LockManagerBuilder::build_lazy`].
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if the URL can't be used.
+    pub fn connect_lazy(url: impl Into<String>) -> Result<LockManager, LockError> {
+        LockManager::builder().url(url).build_lazy()
     }
 
     /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.

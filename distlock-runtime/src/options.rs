@@ -256,6 +256,7 @@ pub(crate) struct Defaults {
     pub(crate) backoff: Backoff,
     pub(crate) release: Release,
     pub(crate) command_timeout: Duration,
+    pub(crate) max_waiters: usize,
 }
 
 impl Defaults {
@@ -273,6 +274,7 @@ impl Default for Defaults {
             backoff: Backoff::default(),
             release: Release::default(),
             command_timeout: Duration::from_secs(1),
+            max_waiters: 250_000,
         }
     }
 }

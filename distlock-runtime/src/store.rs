@@ -75,6 +75,7 @@
 //! ```
 
 mod error;
+mod forward;
 mod lock;
 mod simple;
 
@@ -132,6 +133,23 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's runtime and on its own.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(ready(Ok(())))
+    }
+
+    /// Names the part of the store that has a key, without a request. This turns on distlock's outage handling for the store: a circuit
+    /// breaker and a limit on requests in flight, for each shard. By default, a store has neither.
+    ///
+    /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request and each answer, and has its own timer:
+    /// between two requests, distlock may poll it rarely, and during an outage not at all.
+    fn shard(&self, key: &str) -> Option<Shard> {
+        let _ = key;
+        None
+    }
+
+    /// Checks with a cheap request that the server of the lock's key could grant locks. It changes nothing. By default, this
+    /// [connects](Self::connect).
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        let _ = lock;
+        self.connect()
     }
 
     /// Whether a request may overtake one that this process has sent before. Then a call waits until an earlier call has released the lock in the
@@ -231,6 +249,23 @@ pub type Lost = Arc<dyn Fn(&str) + Send + Sync>;
 /// Takes what happens while a caller waits.
 pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
 
+/// A part of a store that fails as a whole: a node of a Redis Cluster, or all of a PostgreSQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Shard {
+    /// Any number that no other shard of the store has.
+    pub id: u64,
+    /// How many concurrent acquisitions keep it busy. Further ones queue in the process.
+    pub max_in_flight: usize,
+}
+
+impl Shard {
+    /// Describes a shard.
+    pub const fn new(id: u64, max_in_flight: usize) -> Shard {
+        Shard { id, max_in_flight }
+    }
+}
+
 /// What came of an attempt to acquire locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Acquired {
@@ -310,60 +345,4 @@ pub struct Unsupported {
     pub option: &'static str,
     /// Why, and what to do instead.
     pub reason: String,
-}
-
-/// Several lock managers can share a store.
-#[deny(clippy::missing_trait_methods)]
-impl<S: Store + ?Sized> Store for Arc<S> {
-    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        (**self).check(lock)
-    }
-
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        (**self).connect()
-    }
-
-    fn may_overtake(&self) -> bool {
-        (**self).may_overtake()
-    }
-
-    fn schema(&self) -> Option<Arc<str>> {
-        (**self).schema()
-    }
-
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        (**self).migrate()
-    }
-
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        (**self).acquire(locks)
-    }
-
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        (**self).wait(lock, report)
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        (**self).renew(locks, answer)
-    }
-
-    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        (**self).release(locks, answer)
-    }
-
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        (**self).fencing_token(lock)
-    }
-
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        (**self).result(lock)
-    }
-
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        (**self).forget(lock)
-    }
-
-    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        (**self).run_in_background(lost)
-    }
 }

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    WaitEvent,
 };
 use tokio::sync::watch;
 
@@ -145,6 +146,14 @@ impl Store for Spy {
 
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         self.inner.connect()
+    }
+
+    fn shard(&self, key: &str) -> Option<Shard> {
+        self.inner.shard(key)
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        self.inner.ping(lock)
     }
 
     fn may_overtake(&self) -> bool {

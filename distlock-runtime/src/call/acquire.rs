@@ -4,22 +4,17 @@ use std::time::Duration;
 
 use futures_util::future::select;
 
-use super::claim::{Claim, NoLock};
+use super::attempts::acquire_with_retries;
+use super::claim::NoLock;
 use super::engine::{Engine, Entered};
 use super::guard::LockGuard;
 use super::nested::NestedCall;
+use super::result_poll::{look_for_result, poll_for_result};
 use super::{wait, wait_all};
-use crate::clock::Time;
 use crate::events::Search;
-use crate::request::{Acquisition, Request};
+use crate::request::Acquisition;
 use crate::store::StoreError;
 use crate::{LockError, events};
-
-/// After what time a waiting call looks for a saved result. A call that gets its lock at once has it by then.
-const FIRST_LOOK: Duration = Duration::from_millis(100);
-
-/// How often it looks after that, if nobody tells it of a result.
-const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
 
 /// Gets the locks that a function asks for.
 ///
@@ -87,74 +82,24 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
             return Err(NoLock::Done(result));
         }
         if request.keys.len() > 1 {
-            Box::pin(look_for_result(&call.engine, request)).await?;
+            Box::pin(look_for_result(&call.engine, request, call.lane)).await?;
         }
     }
     let found = match request.terms.wait {
         None => acquire_with_retries(call, acquisition).await,
-        Some(wait) if request.keys.len() == 1 && request.result_key().is_none() => {
-            wait::wait_for_one(call, acquisition, wait).await
-        }
-        Some(wait) => Box::pin(wait_for_lock(call, acquisition, wait)).await,
+        Some(wait) if request.keys.len() == 1 => wait::wait_for_one(call, acquisition, wait).await,
+        Some(wait) => Box::pin(wait_for_several(call, acquisition, wait)).await,
     };
     Ok(found?.reported()?)
 }
 
-/// Waits for the locks of a call that has several keys or is idempotent. Meanwhile, an idempotent call looks for a saved result: it may be
-/// waiting for other work of its process, or for the other ones of its keys.
-async fn wait_for_lock(call: Entered, acquisition: &Acquisition, wait: Duration) -> Result<LockGuard, NoLock> {
+/// Waits for several locks. Meanwhile, an idempotent call polls for its result.
+async fn wait_for_several(call: Entered, acquisition: &Acquisition, wait: Duration) -> Result<LockGuard, NoLock> {
     let (engine, request) = (call.engine.clone(), &acquisition.request);
-    let waiting = pin!(async {
-        if request.keys.len() == 1 {
-            wait::wait_for_one(call, acquisition, wait).await
-        } else {
-            wait_all::wait_for_all(call, acquisition, wait).await
-        }
-    });
+    let waiting = pin!(wait_all::wait_for_all(call, acquisition, wait));
     if request.result_key().is_none() {
         return waiting.await;
     }
-    let looking = pin!(async {
-        engine.pause(FIRST_LOOK).await?;
-        loop {
-            look_for_result(&engine, request).await?;
-            engine.pause(BETWEEN_LOOKS).await?;
-        }
-    });
     // Both go on at the same time. If the store is slow to answer one of them, the other doesn't wait for that.
-    select(waiting, looking).await.factor_first().0
-}
-
-/// Looks once for the saved result of a call.
-async fn look_for_result(engine: &Engine, request: &Request) -> Result<(), NoLock> {
-    let Some(key) = request.result_key() else { return Ok(()) };
-    let timeout = request.terms.command_timeout;
-    let until = Time::now().saturating_add(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
-    match engine.until_or_closed(until, engine.store.result(request.lock(key, "", timeout))).await? {
-        Some(Ok(Some(result))) => Err(NoLock::Done(result.into())),
-        // If there was no answer, the call learns of the result when it asks for the lock.
-        _ => Ok(()),
-    }
-}
-
-/// Asks until the locks are granted, the attempts are used up, or an answer says that asking is of no use.
-async fn acquire_with_retries(call: Entered, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
-    let request = &acquisition.request;
-    let started = Time::now();
-    let mut claim = Claim::new(call.engine.clone(), acquisition.clone());
-    let (mut pauses, mut asked) = (None, started);
-    loop {
-        let refused = match claim.ask(request.next_try()).await {
-            Ok(lease) => return Ok(LockGuard::new(call, lease)),
-            Err(refused) => refused,
-        };
-        let last = request.context.attempts() > request.terms.retry || refused.is_permanent();
-        refused.report(acquisition, last);
-        if last {
-            return Err(refused.into_no_lock(request, started));
-        }
-        let pause = pauses.get_or_insert_with(|| request.terms.backoff.pauses()).next(refused.remaining());
-        call.engine.pause(pause + wait::spread(&refused, asked)).await?;
-        asked = Time::now();
-    }
+    select(waiting, pin!(async { Err(poll_for_result(&engine, request).await) })).await.factor_first().0
 }

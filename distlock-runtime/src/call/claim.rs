@@ -1,6 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::admit::Admitted;
 use super::engine::Engine;
 use crate::LockError;
 use crate::clock::Time;
@@ -54,13 +55,19 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped, the claim knows that it may have left something.
-    pub(super) async fn ask(&mut self, next_try: Option<Duration>) -> Result<Lease, Refused> {
-        self.ask_within(self.acquisition.request.terms.command_timeout, next_try).await
+    pub(super) async fn ask(&mut self, admitted: Admitted, next_try: Option<Duration>) -> Result<Lease, Refused> {
+        self.ask_within(admitted, self.acquisition.request.terms.command_timeout, next_try).await
     }
 
     /// The same, if less time is left for an answer.
-    pub(super) async fn ask_within(&mut self, timeout: Duration, next_try: Option<Duration>) -> Result<Lease, Refused> {
+    pub(super) async fn ask_within(
+        &mut self,
+        admitted: Admitted,
+        timeout: Duration,
+        next_try: Option<Duration>,
+    ) -> Result<Lease, Refused> {
         self.acquisition.request.context.count_attempt();
+        let _permit = admitted.map_err(Refused::Failed)?;
         // This looks before the request is sent: when the refusal comes, the release may have ended.
         let mut pending = self.engine.watchdog.pending_release(&self.acquisition.request.keys);
         if self.engine.store.may_overtake()
@@ -84,6 +91,7 @@ impl Claim {
         let mut locks = self.acquisition.locks(timeout);
         locks.iter_mut().for_each(|lock| lock.next_try = next_try);
         let answer = self.engine.store.acquire(&locks).await;
+        self.engine.admission().breaker.record(&self.acquisition.request.keys, answer.as_ref().err());
         let refused = match granted(answer) {
             Ok(grant) => return self.accept(grant, sent),
             Err(refused) => refused,
@@ -155,6 +163,12 @@ impl Refused {
 
     pub(super) fn remaining(&self) -> Option<Duration> {
         if let Refused::Held(refusal) = self { Some(refusal.remaining) } else { None }
+    }
+
+    /// Reports the last refusal of a call, and returns its error.
+    pub(super) fn give_up(self, acquisition: &Acquisition, started: Time) -> NoLock {
+        self.report(acquisition, true);
+        self.into_no_lock(&acquisition.request, started)
     }
 
     /// Tells the callers that wait behind this one.

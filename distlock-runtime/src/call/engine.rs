@@ -9,8 +9,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::frames;
+use crate::admission::{Admission, Lane};
 use crate::clock::Time;
-use crate::events::{CallContext, Listener, ShownKeys};
+use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
+use crate::gauge::{Counted, Gauge};
 use crate::key::{Key, Keys};
 use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
@@ -30,7 +32,12 @@ pub(crate) struct Engine {
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) queues: Arc<LocalQueues>,
-    defaults: Defaults,
+    pub(super) defaults: Defaults,
+    /// The calls that wait for a lock or for the store.
+    waiters: Gauge,
+    /// The calls that poll for a saved result.
+    pub(super) result_pollers: Gauge,
+    failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     shown_keys: ShownKeys,
     is_closing: AtomicBool,
@@ -43,13 +50,18 @@ pub(crate) struct Engine {
 impl Engine {
     pub(crate) fn new(store: Arc<dyn Store>, owner: &str, defaults: Defaults) -> Engine {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
+        let failures = Arc::<FailureLog>::default();
+        let admission = Arc::new(Admission::new(store.clone(), defaults.command_timeout, failures.clone()));
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
-            watchdog: Arc::new(Watchdog::start(store.clone())),
+            watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
             store,
             owner: owner.into(),
             queues: Arc::default(),
             defaults,
+            waiters: Gauge::default(),
+            result_pollers: Gauge::default(),
+            failures,
             listener: None,
             shown_keys: ShownKeys::default(),
             is_closing: AtomicBool::new(false),
@@ -70,6 +82,10 @@ impl Engine {
         self.watchdog.connect().await
     }
 
+    pub(crate) fn admission(&self) -> &Arc<Admission> {
+        self.watchdog.admission()
+    }
+
     /// Makes a request in which every option has its value. Nothing is sent.
     pub(crate) fn request(
         &self,
@@ -80,7 +96,8 @@ impl Engine {
     ) -> Result<Arc<Request>, LockError> {
         let terms = options.resolve(&self.defaults)?;
         let key = keys.given_first().as_str();
-        let context = CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref());
+        let context =
+            CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref(), self.failures.clone());
         let (owner, schema) = (self.owner.clone(), self.store.schema());
         let request = Request { keys, terms, owner, schema, identity, context };
         let checked = self.store.check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
@@ -110,7 +127,7 @@ impl Engine {
     /// Counts a call that goes on inside of another, also while the lock manager shuts down.
     pub(crate) fn enter_again(self: Arc<Self>) -> Entered {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        Entered { engine: self }
+        Entered { engine: self, lane: Lane::New, waiting: None }
     }
 
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
@@ -218,6 +235,23 @@ impl fmt::Debug for Engine {
 /// A call that counts until this is dropped.
 pub(crate) struct Entered {
     pub(crate) engine: Arc<Engine>,
+    /// The lane of its next request.
+    pub(super) lane: Lane,
+    pub(super) waiting: Option<Counted>,
+}
+
+impl Entered {
+    /// Counts the call against `max_waiters`, until it has its lock.
+    pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
+        if self.waiting.is_none() {
+            let (counted, max_waiters) = (self.engine.waiters.count(), self.engine.defaults.max_waiters);
+            if self.engine.waiters.get() > max_waiters {
+                return Err(LockError::Overloaded { key: request.keys.given_first().to_string(), max_waiters });
+            }
+            self.waiting = Some(counted);
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Entered {

@@ -1,7 +1,7 @@
 //! The fencing token of a nested call, if no outer call has one for all of its keys.
 
+use super::attempts::AGAIN;
 use super::engine::Engine;
-use super::wait::AGAIN;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::store::{Lock, StoreError};

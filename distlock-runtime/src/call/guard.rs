@@ -56,7 +56,8 @@ pub(super) enum NestedLock {
 }
 
 impl LockGuard {
-    pub(super) fn new(call: Entered, lease: Lease) -> LockGuard {
+    pub(super) fn new(mut call: Entered, lease: Lease) -> LockGuard {
+        call.waiting = None;
         LockGuard {
             lease,
             call,

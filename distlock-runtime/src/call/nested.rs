@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::RwLock;
 
+use super::attempts::AGAIN;
 use super::claim::{NoLock, Refused};
 use super::engine::Engine;
 use super::guard::{LockGuard, NestedLock};
-use super::wait::AGAIN;
 use super::{fencing, frames};
 use crate::LockError;
 use crate::clock::Time;

@@ -9,7 +9,7 @@
 //!                                                    polling (Claim) ──────── granted ────┘
 //! ```
 //!
-//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front, a waiter goes on without the `Front`.
+//! A timeout, a shutdown or a saved result ends the wait. If nobody polls the caller at the front, the others move to a new queue.
 //!
 //! | State | Owns | When it is dropped |
 //! |---|---|---|
@@ -20,35 +20,19 @@
 //! | `Parked` | a lock or a place between two callers | the watchdog releases it, as it does after a second |
 //! | `LockGuard` | the lock, and the `Front` if the lock is exclusive | the lock is handed over or released |
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-
-use super::claim::{Claim, NoLock, Refused, accept, granted};
+use super::attempts::{AGAIN, SHORTEST_WAIT, poll, try_first};
+use super::claim::{NoLock, Refused, accept, granted};
 use super::engine::{Engine, Entered};
+use super::front::{last_heard, reach_front, wait_visibly};
 use super::guard::LockGuard;
 use crate::LockError;
 use crate::clock::Time;
 use crate::lease::Lease;
-use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, LocalQueue, LocalWaiter, PassedLock, StoreWait};
+use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
-
-/// A wait isn't shorter than this once the store is asked, so that a free lock is found in any case.
-pub(super) const SHORTEST_WAIT: Duration = Duration::from_millis(100);
-
-/// How often the caller at the front shows the others that somebody polls it.
-const BEAT: Duration = Duration::from_millis(500);
-
-/// How long a request may take, with the time that it takes to connect. Others of this process don't wait for longer.
-const LONGEST_REQUEST: Duration = Duration::from_secs(5);
-
-/// The longest pause between two requests to a store that has no queue.
-const LONGEST_PAUSE: Duration = Duration::from_millis(300);
-
-/// The pause after a failed request, where the caller goes on at once.
-pub(super) const AGAIN: Duration = Duration::from_millis(50);
 
 /// Waits for one lock.
 ///
@@ -56,25 +40,19 @@ pub(super) const AGAIN: Duration = Duration::from_millis(50);
 ///
 /// If the future is dropped, its place goes to the next caller of this process, or is given up.
 pub(super) async fn wait_for_one(
-    call: Entered,
+    mut call: Entered,
     acquisition: &Acquisition,
     wait: Duration,
 ) -> Result<LockGuard, NoLock> {
-    let (engine, request, started) = (call.engine.clone(), &acquisition.request, Time::now());
+    let (request, started) = (&acquisition.request, Time::now());
     let until = started.saturating_add(request.terms.patience(wait));
-    let waiter = engine.queues.join(request.keys.first());
-    let queue = waiter.queue().clone();
-    let front = match waiter.front_at_once(request.terms.mode) {
-        Ok(front) => Some(front),
+    let front = match call.engine.queues.join(request.keys.first()).front_at_once(request.terms.mode) {
+        Ok(front) => front,
         // Box the slow paths to keep the future small.
-        Err(waiter) => match Box::pin(reach_front(&engine, request, waiter, until)).await? {
-            Reached::Front(front) => Some(front),
-            Reached::Result(result) => return Err(NoLock::Done(result)),
-            Reached::NobodyPolls => None,
-            Reached::OutOfTime => return Err(out_of_time(&engine, &queue, acquisition, started)),
-        },
+        Err(waiter) => Box::pin(reach_front(&mut call, acquisition, waiter, (started, until))).await?,
     };
-    let mut at_front = AtFront { front, waiting: None };
+    let queue = front.queue().clone();
+    let mut at_front = AtFront { front: Some(front), waiting: None };
     let found = wait_at_front(call, acquisition, &queue, &mut at_front, (started, until)).await;
     if let Err(NoLock::Done(result)) = &found {
         queue.publish(result.clone());
@@ -84,7 +62,7 @@ pub(super) async fn wait_for_one(
 
 /// Takes what the caller before has left, or else waits in the store's queue.
 async fn wait_at_front(
-    call: Entered,
+    mut call: Entered,
     acquisition: &Acquisition,
     queue: &Arc<LocalQueue>,
     at_front: &mut AtFront,
@@ -107,26 +85,19 @@ async fn wait_at_front(
     }
     let mut until = until.max(started.saturating_add(SHORTEST_WAIT));
     if at_front.waiting.is_none() && queue.is_new() {
-        queue.expect_within(LONGEST_REQUEST);
-        match try_first(&engine, acquisition, (started, until)).await? {
+        match try_first(&mut call, acquisition, Some(queue), (started, until)).await? {
             Ok(lease) => return Ok(hold(call, lease, at_front.front.take(), HandOvers::new(false, queue.waiting()))),
             Err(refused) => refused.tell(queue),
         }
         // The store has time to name the holder, also if nobody polled this call for long.
         until = until.max(Time::now().saturating_add(SHORTEST_WAIT));
     }
+    call.begin_to_wait(request)?;
     let (lease, contended) = match Box::pin(wait_in_store(&engine, acquisition, queue, at_front, until)).await? {
         Waited::Granted(lease, contended) => (lease, contended),
-        Waited::Refused(refused) => {
-            refused.report(acquisition, true);
-            return Err(refused.into_no_lock(request, started));
-        }
-        Waited::OutOfTime => return Err(out_of_time(&engine, queue, acquisition, started)),
+        Waited::Refused(refused) => return Err(refused.give_up(acquisition, started)),
         // Nobody can tell whether others wait elsewhere.
-        Waited::NoQueue => {
-            let has_front = at_front.front.is_some();
-            (Box::pin(poll(&engine, acquisition, queue, has_front, (started, until))).await?, true)
-        }
+        Waited::NoQueue => (Box::pin(poll(&mut call, acquisition, queue, (started, until))).await?, true),
     };
     let hand_overs = HandOvers::new(contended, queue.waiting());
     Ok(hold(call, lease, at_front.front.take(), hand_overs))
@@ -146,51 +117,6 @@ impl Drop for AtFront {
     }
 }
 
-enum Reached {
-    Front(Front),
-    /// Another caller of this process has done the work.
-    Result(Arc<str>),
-    /// The caller at the front does nothing, since nobody polls it. That must not keep others from the store.
-    NobodyPolls,
-    OutOfTime,
-}
-
-/// Waits until the caller is at the front of this process's queue.
-async fn reach_front(
-    engine: &Engine,
-    request: &Request,
-    waiter: LocalWaiter,
-    until: Time,
-) -> Result<Reached, LockError> {
-    let queue = waiter.queue().clone();
-    let result = request.result_key().map(|_| queue.next_result());
-    let front = waiter.front(request.terms.mode);
-    let mut reached = pin!(async {
-        let Some(result) = result else { return Reached::Front(front.await) };
-        // In this order: the caller that has the result leaves the front at the same moment.
-        match select(pin!(result), pin!(front)).await {
-            Either::Left((result, _)) => Reached::Result(result),
-            Either::Right((front, _)) => Reached::Front(front),
-        }
-    });
-    while !queue.is_stuck() {
-        let look = until.min(Time::now().saturating_add(LONGEST_SILENCE));
-        if let Some(reached) = engine.until_or_closed(look, reached.as_mut()).await? {
-            return Ok(reached);
-        }
-        if Time::now() >= until {
-            return Ok(Reached::OutOfTime);
-        }
-    }
-    Ok(Reached::NobodyPolls)
-}
-
-fn out_of_time(engine: &Engine, queue: &LocalQueue, acquisition: &Acquisition, started: Time) -> NoLock {
-    let refused = queue.refusal(&engine.owner).map_or_else(Refused::out_of_time, Refused::from);
-    refused.report(acquisition, true);
-    refused.into_no_lock(&acquisition.request, started)
-}
-
 /// Takes over a lock that the caller before has left, if it's as good as one of this call's own.
 fn take_over(engine: &Engine, request: &Arc<Request>, passed: PassedLock) -> Option<(Lease, HandOvers)> {
     let PassedLock { parked, progress, mode, ttl, fencing_token, hand_overs } = passed;
@@ -205,35 +131,10 @@ fn take_over(engine: &Engine, request: &Arc<Request>, passed: PassedLock) -> Opt
     Some((engine.watchdog.watch_on(acquisition, fencing_token, progress), hand_overs))
 }
 
-/// Asks once for locks that are probably free, as a call without `wait` does. That costs the store much less than its queue.
-///
-/// It overtakes nobody, because a lock goes to those who wait when it's released. Only after its holder has crashed can this be faster than the
-/// first of them.
-///
-/// A refusal that is returned means that the call has to wait.
-pub(super) async fn try_first(
-    engine: &Arc<Engine>,
-    acquisition: &Acquisition,
-    (started, until): (Time, Time),
-) -> Result<Result<Lease, Refused>, NoLock> {
-    let request = &acquisition.request;
-    let time = until.saturating_since(Time::now()).max(SHORTEST_WAIT) / 2;
-    let mut claim = Claim::new(engine.clone(), acquisition.clone());
-    match claim.ask_within(request.terms.command_timeout.min(time), Some(Duration::ZERO)).await {
-        Err(refused) if refused.is_permanent() => {
-            refused.report(acquisition, true);
-            Err(refused.into_no_lock(request, started))
-        }
-        // The store says the same again when the call waits there. Then it is reported.
-        answer => Ok(answer),
-    }
-}
-
 enum Waited {
     /// With whether others wait for the lock.
     Granted(Lease, bool),
     Refused(Refused),
-    OutOfTime,
     NoQueue,
 }
 
@@ -250,11 +151,7 @@ async fn wait_in_store(
         let (store, watchdog) = (engine.store.clone(), engine.watchdog.clone());
         let new = || StoreWait::new(store, watchdog, Acquisition::waiting(request.clone()), queue);
         let waiting = at_front.waiting.get_or_insert_with(new);
-        if at_front.front.is_some() {
-            queue.expect_within(BEAT + LONGEST_SILENCE);
-        }
-        let look = until.min(Time::now().saturating_add(BEAT));
-        let grant = match engine.until_or_closed(look, &mut *waiting).await? {
+        let grant = match wait_visibly(engine, Some(queue), until, &mut *waiting).await? {
             Some(Some(Err(error))) if error.is_unsettled() => {
                 acquisition.reporter().failed(&error);
                 at_front.waiting = None;
@@ -277,8 +174,7 @@ async fn wait_in_store(
                 at_front.waiting.take().into_iter().for_each(StoreWait::forget);
                 return Ok(Waited::NoQueue);
             }
-            None if Time::now() < until => continue,
-            None => return Ok(Waited::OutOfTime),
+            None => return Ok(Waited::Refused(last_heard(engine, queue))),
         };
         let Some(waiting) = at_front.waiting.take() else { continue };
         let (acquisition, asked) = waiting.granted(request.clone());
@@ -293,58 +189,6 @@ async fn wait_in_store(
                 engine.watchdog.release(acquisition);
             }
         }
-    }
-}
-
-/// Asks a store without a queue again and again.
-async fn poll(
-    engine: &Arc<Engine>,
-    acquisition: &Acquisition,
-    queue: &LocalQueue,
-    has_front: bool,
-    (started, until): (Time, Time),
-) -> Result<Lease, NoLock> {
-    let request = &acquisition.request;
-    let mut pauses = request.terms.backoff.pauses();
-    if queue.was_ours() || request.context.attempts() > 0 {
-        // Callers of other processes get a chance to ask.
-        engine.pause(pauses.jitter()).await?;
-    }
-    let expect = |time| {
-        if has_front {
-            queue.expect_within(time);
-        }
-    };
-    // The call may have asked before, and what that has left is released meanwhile.
-    let mut claim = Claim::new(engine.clone(), Acquisition::new(request.clone()));
-    loop {
-        expect(LONGEST_REQUEST);
-        let asked = Time::now();
-        let refused = match engine.until_or_closed(until, claim.ask(None)).await? {
-            Some(Ok(lease)) => return Ok(lease),
-            Some(Err(refused)) => refused,
-            // That there was no time for an answer says nothing about the store. What was heard before does.
-            None => queue.refusal(&engine.owner).map_or_else(Refused::out_of_time, Refused::from),
-        };
-        let now = Time::now();
-        let last = now >= until || refused.is_permanent();
-        refused.tell(queue);
-        refused.report(acquisition, last);
-        if last {
-            return Err(refused.into_no_lock(request, started));
-        }
-        let pause = pauses.next(refused.remaining()).min(LONGEST_PAUSE + pauses.jitter()) + spread(&refused, asked);
-        expect(pause + LONGEST_SILENCE);
-        engine.pause(pause.min(until.saturating_since(now))).await?;
-    }
-}
-
-/// A random part of the time that a refusal took. Callers that split the votes of several servers would otherwise do so again, and the
-/// farther the servers are, the more often.
-pub(super) fn spread(refused: &Refused, asked: Time) -> Duration {
-    match refused {
-        Refused::Held(_) => Time::now().saturating_since(asked).mul_f64(fastrand::f64()),
-        Refused::Late | Refused::Done(_) | Refused::Failed(_) => Duration::ZERO,
     }
 }
 

@@ -3,25 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::attempts::{AGAIN, SHORTEST_WAIT, attempt, try_first};
 use super::claim::{Claim, NoLock, Refused};
-use super::engine::{Engine, Entered};
+use super::engine::Entered;
 use super::guard::LockGuard;
-use super::wait::{AGAIN, SHORTEST_WAIT, try_first, wait_for_one};
+use super::wait::wait_for_one;
+use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::request::{Acquisition, Request};
 
 /// Waits for several locks: for one after the other, in the order that is the same for everybody. So no two callers wait for each other.
 pub(super) async fn wait_for_all(
-    call: Entered,
+    mut call: Entered,
     acquisition: &Acquisition,
     wait: Duration,
 ) -> Result<LockGuard, NoLock> {
     let (engine, request, started) = (call.engine.clone(), &acquisition.request, Time::now());
     let until = started.saturating_add(request.terms.patience(wait));
-    if let Ok(lease) = try_first(&engine, acquisition, (started, until)).await? {
+    if let Ok(lease) = try_first(&mut call, acquisition, None, (started, until)).await? {
         return Ok(LockGuard::new(call, lease));
     }
+    // Each part counts as a waiter by itself.
+    (call.lane, call.waiting) = (Lane::Waiter, None);
     loop {
         let mut parts = Vec::with_capacity(request.keys.len());
         for key in request.keys.iter() {
@@ -33,7 +37,7 @@ pub(super) async fn wait_for_all(
             engine.watchdog.renew_until(part.lease(), until);
             parts.push(part);
         }
-        if let Some(lease) = acquire_together(&engine, request, &parts, (started, until)).await? {
+        if let Some(lease) = acquire_together(&mut call, request, &parts, (started, until)).await? {
             parts.into_iter().for_each(LockGuard::merge);
             return Ok(LockGuard::new(call, lease));
         }
@@ -44,16 +48,16 @@ pub(super) async fn wait_for_all(
 ///
 /// Nothing if somebody else has got one of them meanwhile. That happens if a server fails just now.
 async fn acquire_together(
-    engine: &Arc<Engine>,
+    call: &mut Entered,
     request: &Arc<Request>,
     parts: &[LockGuard],
     (started, until): (Time, Time),
 ) -> Result<Option<Lease>, NoLock> {
     let acquisition = Acquisition::of_parts(request.clone(), parts.iter().map(|part| part.lease().acquisition()));
-    let mut claim = Claim::new(engine.clone(), acquisition.clone());
+    let mut claim = Claim::new(call.engine.clone(), acquisition.clone());
     loop {
         let bound = until.max(Time::now().saturating_add(SHORTEST_WAIT));
-        let refused = match engine.until_or_closed(bound, claim.ask(None)).await? {
+        let refused = match attempt(call, &acquisition, &mut claim, None, bound, None).await? {
             Some(Ok(lease)) => return Ok(Some(lease)),
             Some(Err(refused)) => refused,
             None => Refused::out_of_time(),
@@ -66,6 +70,6 @@ async fn acquire_together(
         if let Refused::Held(_) = refused {
             return Ok(None);
         }
-        engine.pause(AGAIN).await?;
+        call.engine.pause(AGAIN).await?;
     }
 }

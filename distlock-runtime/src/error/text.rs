@@ -51,6 +51,11 @@ impl fmt::Display for LockError {
             LockError::Store { operation, attempts, source } => {
                 write!(f, "could not {} ({}): {source}", OneLine(operation), Times(*attempts))
             }
+            LockError::Overloaded { key, max_waiters } => write!(
+                f,
+                "can't wait for lock `{}`: {max_waiters} calls are waiting already; shed load, or raise `max_waiters`",
+                OneLine(key)
+            ),
             LockError::NotInstalled => f.write_str(
                 "no lock manager is installed; call `.install()` on one when the program starts, or `.scope(..)` in a test",
             ),
@@ -76,6 +81,7 @@ impl fmt::Debug for LockError {
             LockError::DifferentRequest { .. } => "DifferentRequest",
             LockError::UnreadableResult { .. } => "UnreadableResult",
             LockError::Store { .. } => "Store",
+            LockError::Overloaded { .. } => "Overloaded",
             LockError::NotInstalled => "NotInstalled",
             LockError::AlreadyInstalled => "AlreadyInstalled",
             LockError::ShuttingDown => "ShuttingDown",

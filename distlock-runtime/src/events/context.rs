@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tracing::{Span, error_span, info_span};
 
+use super::FailureLog;
 use super::listener::Listener;
 use crate::clock::Time;
 
@@ -16,10 +17,11 @@ pub(crate) struct CallContext {
     pub(crate) function: Option<&'static str>,
     pub(super) listener: Option<Arc<Listener>>,
     pub(super) shown: ShownKeys,
+    pub(super) failures: Arc<FailureLog>,
     /// When the lock was asked for, if anybody wants to know how long that took.
     asked: Time,
     attempts: AtomicU32,
-    /// Whether the store has failed since its last answer. An outage is worth one warning for each lock.
+    /// Whether the store has failed since its last answer. A lock warns once.
     failing: AtomicBool,
 }
 
@@ -55,19 +57,20 @@ impl CallContext {
         key: &str,
         shown: ShownKeys,
         listener: Option<&Arc<Listener>>,
+        failures: Arc<FailureLog>,
     ) -> CallContext {
         let key = shown.in_spans.then_some(key);
         let span = error_span!(target: "distlock", "distributed_lock", function, key);
-        CallContext::new(span, function, listener.cloned(), shown)
+        CallContext::new(span, function, listener.cloned(), shown, failures)
     }
 
     pub(crate) fn nobody() -> CallContext {
-        CallContext::new(Span::none(), None, None, ShownKeys::default())
+        CallContext::new(Span::none(), None, None, ShownKeys::default(), Arc::default())
     }
 
     /// The same, with attempts of its own.
     pub(crate) fn for_another_lock(&self) -> CallContext {
-        CallContext::new(self.span.clone(), self.function, self.listener.clone(), self.shown)
+        CallContext::new(self.span.clone(), self.function, self.listener.clone(), self.shown, self.failures.clone())
     }
 
     fn new(
@@ -75,6 +78,7 @@ impl CallContext {
         function: Option<&'static str>,
         listener: Option<Arc<Listener>>,
         shown: ShownKeys,
+        failures: Arc<FailureLog>,
     ) -> CallContext {
         let asked = if cfg!(feature = "metrics") || listener.is_some() { Time::now() } else { Time::default() };
         CallContext {
@@ -82,6 +86,7 @@ impl CallContext {
             function,
             listener,
             shown,
+            failures,
             asked,
             attempts: AtomicU32::new(0),
             failing: AtomicBool::new(false),
@@ -110,8 +115,8 @@ impl CallContext {
         self.failing.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn is_first_failure(&self) -> bool {
-        !self.failing.swap(true, Ordering::Relaxed)
+    pub(super) fn warns_of_failure(&self) -> bool {
+        !self.failing.swap(true, Ordering::Relaxed) && self.failures.allows_warning()
     }
 
     /// The span of the part in which a call tries to get its lock.

@@ -208,6 +208,7 @@ impl LockError {
             LockError::DifferentRequest { .. } => "different_request",
             LockError::UnreadableResult { .. } => "unreadable_result",
             LockError::Store { .. } => "store",
+            LockError::Overloaded { .. } => "overloaded",
             LockError::NotInstalled => "not_installed",
             LockError::AlreadyInstalled => "already_installed",
             LockError::ShuttingDown => "shutting_down",

@@ -6,9 +6,14 @@ use super::leftover::{Leftover, Next};
 use super::release::release;
 use super::save::{LOCK_WAS_LOST, give_up, save};
 use super::shared::Shared;
+use crate::admission::{Lane, Permit};
 use crate::clock::Time;
+use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 use crate::task;
+
+const NOT_ACCEPTED: &str = "the store didn't accept it in time; the next call runs the function again";
+const NO_ANSWER: &str = "no answer within its ttl";
 
 /// The release of a leftover on its way. It counts until its outcome is known.
 pub(super) struct Releases {
@@ -24,9 +29,27 @@ impl Releases {
     }
 
     async fn run(mut self) {
-        if self.save_result().await.is_continue() {
-            self.release_locks().await;
+        let Some(_permit) = self.admit().await else { return };
+        if Box::pin(self.save_result()).await.is_continue() {
+            Box::pin(self.release_locks()).await;
         }
+    }
+
+    /// Waits until the store takes the request, or until the locks have expired.
+    async fn admit(&mut self) -> Option<Permit> {
+        let leftover = self.leftover.as_ref()?;
+        let (acquisition, time) = (leftover.acquisition.clone(), leftover.remaining());
+        let admitted = self.shared.admission.admit_when_up(&acquisition.request.keys, Lane::Cleanup, |_| ());
+        let permit = tokio::time::timeout(time, admitted).await.ok();
+        let is_reported = leftover.is_reported;
+        if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {
+            match acquisition.result() {
+                Some(_) => acquisition.reporter().not_saved(NOT_ACCEPTED),
+                None if is_reported => {}
+                None => acquisition.reporter().left_to_expire(NO_ANSWER),
+            }
+        }
+        permit
     }
 
     /// Saves the result, if there is one. Breaks if the locks are to stay.
@@ -43,9 +66,10 @@ impl Releases {
                 true
             }
             Err(failed) => {
+                self.shared.admission.breaker.record(&acquisition.request.keys, Some(&failed.error));
                 subject.saving_failed(&failed.error);
                 if self.settle(Err(&failed.error)) {
-                    subject.not_saved("the store didn't accept it in time; the next call runs the function again");
+                    subject.not_saved(NOT_ACCEPTED);
                 }
                 return ControlFlow::Break(());
             }
@@ -73,11 +97,12 @@ impl Releases {
         let timeout = acquisition.request.terms.command_timeout;
         let released = release(&*store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
+        self.shared.admission.breaker.record(&acquisition.request.keys, answer.as_ref().err());
         let is_given_up = self.settle(answer.as_ref().copied());
         match answer {
             _ if is_reported => {}
             Ok(released) => subject.cleaned_up(released),
-            Err(_) if is_given_up => subject.left_to_expire("no answer within its ttl"),
+            Err(_) if is_given_up => subject.left_to_expire(NO_ANSWER),
             Err(error) => subject.release_failed(&error),
         }
     }
@@ -86,6 +111,9 @@ impl Releases {
     fn settle(&mut self, answer: Result<Released, &StoreError>) -> bool {
         let Some(mut leftover) = self.leftover.take() else { return false };
         let next = leftover.answered(answer, Time::now());
+        if next == Next::LeftToExpire && answer.is_err() && !leftover.is_overdue {
+            task::spawn(release_after_outage(self.shared.clone(), leftover.acquisition.saving(None)));
+        }
         let mut state = self.shared.lock();
         state.releasing = state.releasing.saturating_sub(1);
         let left = match next {
@@ -97,6 +125,14 @@ impl Releases {
         self.shared.wake.notify_one();
         self.shared.settled.notify_waiters();
         left.is_some()
+    }
+}
+
+/// A paused server runs its pending requests when it resumes, however old they are. So an expired lock may appear only then. Neither a
+/// shutdown nor the watchdog's thread waits for this.
+async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
+    if shared.admission.breaker.recovery(&acquisition.request.keys).await {
+        shared.release(Leftover::overdue(acquisition), Time::now());
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) struct Leftover {
     pub(super) is_parked: bool,
     /// Whether the release has been reported, so that repeating it says nothing new.
     pub(super) is_reported: bool,
+    /// Whether the locks were already left to expire once.
+    pub(super) is_overdue: bool,
     /// When the store frees the locks by itself.
     expires: Time,
     /// Until when a request may still be on its way.
@@ -65,6 +67,7 @@ impl Leftover {
             pending: None,
             is_parked: false,
             is_reported: false,
+            is_overdue: false,
             expires,
             until: expires,
             streak,
@@ -105,6 +108,16 @@ impl Leftover {
         let mut leftover = Leftover { is_reported: true, ..Leftover::new(acquisition) };
         leftover.streak = leftover.store_answers(Time::now());
         leftover
+    }
+
+    /// Locks that were left to expire during an outage that has now ended.
+    pub(super) fn overdue(acquisition: Acquisition) -> Leftover {
+        Leftover { is_overdue: true, ..Leftover::unsettled(acquisition) }
+    }
+
+    /// The time until the store frees the locks by itself.
+    pub(super) fn remaining(&self) -> Duration {
+        self.expires.saturating_since(Time::now())
     }
 
     /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may still bring them.

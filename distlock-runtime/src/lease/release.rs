@@ -75,7 +75,7 @@ impl Answers {
                 outcome.released.held &= released.held;
                 outcome.released.settled &= released.settled;
             }
-            (Err(error), outcome @ Ok(_)) => *outcome = Err(error),
+            (Err(error), outcome @ Ok(_)) => *outcome = Err(error.at(key)),
             (_, Err(_)) => {}
         }
     }

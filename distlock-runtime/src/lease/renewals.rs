@@ -61,6 +61,9 @@ impl Renewals {
 
     /// Takes in the answer for one lock. A lease with several locks is extended when all of them are.
     fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
+        if let Some(key) = renewal.lease.request().keys.iter().nth(key) {
+            self.shared.admission.breaker.record_key(key, answer.as_ref().err());
+        }
         let verdict = match answer {
             Ok(Renewed::Extended) if renewal.open.fetch_sub(1, Ordering::AcqRel) > 1 => return,
             Ok(Renewed::Extended) => Answer::Extended,

@@ -5,12 +5,14 @@ use tokio::sync::Notify;
 use super::leftover::Leftover;
 use super::schedule::{Schedule, Work};
 use crate::LostReason;
+use crate::admission::Admission;
 use crate::clock::Time;
 use crate::store::Store;
 
 /// What the watchdog's thread shares with its handle, and with the requests that are under way.
 pub(super) struct Shared {
     pub(super) store: Arc<dyn Store>,
+    pub(super) admission: Arc<Admission>,
     state: Mutex<State>,
     /// Notified when the thread has something new to look at.
     pub(super) wake: Notify,
@@ -23,7 +25,7 @@ pub(super) struct State {
     pub(super) schedule: Schedule,
     /// When the thread wakes by itself.
     wakes_at: Time,
-    /// How many leftovers are being released.
+    /// How many leftovers are being released, or wait for the store.
     pub(super) releasing: usize,
     pub(super) is_shutting_down: bool,
     pub(super) ending: bool,
@@ -36,8 +38,8 @@ impl State {
 }
 
 impl Shared {
-    pub(super) fn new(store: Arc<dyn Store>) -> Shared {
-        Shared { store, state: Mutex::default(), wake: Notify::new(), settled: Notify::new() }
+    pub(super) fn new(store: Arc<dyn Store>, admission: Arc<Admission>) -> Shared {
+        Shared { store, admission, state: Mutex::default(), wake: Notify::new(), settled: Notify::new() }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {

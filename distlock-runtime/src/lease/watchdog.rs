@@ -20,6 +20,7 @@ use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::{Lease, Progress, thread};
+use crate::admission::Admission;
 use crate::clock::Time;
 use crate::key::{Key, Keys};
 use crate::request::{Acquisition, CallResult, Request};
@@ -42,10 +43,14 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Starts the thread. If that fails, [`ensure_running`](Self::ensure_running) says so before any lock is acquired.
-    pub(crate) fn start(store: Arc<dyn Store>) -> Watchdog {
-        let shared = Arc::new(Shared::new(store));
-        let runtime = thread::start(shared.clone());
+    pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
+        let shared = Arc::new(Shared::new(store, admission));
+        let runtime = thread::start(shared.clone()).inspect(|runtime| shared.admission.run_on(runtime));
         Watchdog { shared, process: std::process::id(), runtime, unsaved: Mutex::default(), pending: Arc::default() }
+    }
+
+    pub(crate) fn admission(&self) -> &Arc<Admission> {
+        &self.shared.admission
     }
 
     /// Fails in a forked child, which has no thread of ours.

@@ -1,3 +1,5 @@
+mod connection;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use crate::error::invalid;
 use crate::events::{Callback, Listener, LockEvent, ShownKeys};
 use crate::options::{Defaults, Release, check_timeout};
 use crate::store::{Store, StoreError};
-use crate::stores::{ServerCheck, redis};
+use crate::stores::redis;
 use crate::{Backoff, LockError, LockManager};
 
 /// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url). Everything else has a default.
@@ -109,21 +111,6 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how the keys in Redis begin. Default: `lock:`. The lock `order:42` then is the key `lock:{order:42}`. Services that share a Redis
-    /// need different prefixes, or they share their locks. Braces aren't allowed.
-    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.settings.prefix = prefix.into();
-        self
-    }
-
-    /// Sets the schema of the tables in PostgreSQL. Default: `public`. Services that share a database need different schemas, or they share
-    /// their locks. [`LockManager::migrate`] creates the schema, if there is none. Needs the Cargo feature `postgres`.
-    #[cfg(feature = "postgres")]
-    pub fn schema(mut self, schema: impl Into<String>) -> Self {
-        self.settings.schema = Some(schema.into());
-        self
-    }
-
     /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1 to 256 bytes.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = Some(owner.into());
@@ -160,109 +147,10 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long to wait for a connection. Default: the `connect_timeout` of a PostgreSQL URL, or 2 s.
-    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.connect_timeout = Some(timeout);
-        self
-    }
-
-    /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of your system. Needs the Cargo
-    /// feature `tls`.
-    ///
-    /// They are for URLs with TLS, such as `rediss://`, and count for sentinels and servers.
-    ///
-    /// # Errors
-    ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the text has no certificate, if one can't be used, or if
-    /// the URL asks for no TLS.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use distlock::LockManager;
-    ///
-    /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
-    /// let builder = LockManager::builder().url("rediss://10.0.0.1").root_certificates(std::fs::read("ca.pem")?);
-    /// let locks = builder.build().await?;
-    /// # Ok(()) }
-    /// ```
-    #[cfg(feature = "tls")]
-    pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.settings.certificates.roots = Some(pem.into());
-        self
-    }
-
-    /// Sets the certificate and the private key by which the store recognises your service, both as PEM texts. Needs the Cargo
-    /// feature `tls`.
-    ///
-    /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind your own one. They are for URLs
-    /// with TLS, such as `rediss://`, and count for sentinels and servers.
-    ///
-    /// # Errors
-    ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the texts can't be used or don't belong together, or if
-    /// the URL asks for no TLS.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use distlock::LockManager;
-    ///
-    /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
-    /// let (certificate, key) = (std::fs::read("client.pem")?, std::fs::read("client.key")?);
-    /// let builder = LockManager::builder().url("rediss://10.0.0.1").client_certificate(certificate, key);
-    /// let locks = builder.build().await?;
-    /// # Ok(()) }
-    /// ```
-    #[cfg(feature = "tls")]
-    pub fn client_certificate(mut self, certificate_pem: impl Into<Vec<u8>>, key_pem: impl Into<Vec<u8>>) -> Self {
-        self.settings.certificates.client = Some((certificate_pem.into(), key_pem.into()));
-        self
-    }
-
-    /// Sets how many replicas must have a lock before it counts as held, so that a failover loses fewer locks. Default: 0.
-    ///
-    /// The replicas have the [command timeout](Self::command_timeout) to confirm the lock. If too few of them do, distlock gives
-    /// the lock back, and the attempt has failed. With `retry` or `wait`, the call goes on. Each lock costs one more round trip,
-    /// and the Redis user needs the right `+wait`.
-    ///
-    /// A failover can still lose a lock:
-    ///
-    /// - A replica that doesn't have the lock can be promoted, unless you ask for all replicas.
-    /// - Renewals aren't confirmed. So a lock may end early on a replica that lags behind.
-    /// - A replica confirms what it has in memory, and not what it has on its disk.
-    ///
-    /// # Errors
-    ///
-    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] for `memory://`, for several independent servers, and for a
-    /// store of your own.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use distlock::LockManager;
-    ///
-    /// # async fn connect() -> Result<(), distlock::LockError> {
-    /// let locks = LockManager::builder().url("redis-sentinel://10.0.0.1,10.0.0.2#locks").replica_acks(1).build().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn replica_acks(mut self, replicas: u32) -> Self {
-        self.settings.replica_acks = replicas;
-        self
-    }
-
-    /// Turns off one warning about the settings of Redis. Call it again for each further one.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use distlock::{LockManager, ServerCheck};
-    ///
-    /// // This Redis saves no data on purpose, so there is no need for a warning at each start.
-    /// let builder = LockManager::builder().url("redis://127.0.0.1").skip_check(ServerCheck::Persistence);
-    /// ```
-    pub fn skip_check(mut self, check: ServerCheck) -> Self {
-        self.settings.skipped_checks.push(check);
+    /// Sets how many calls may wait at the same time, for a lock or for the store. Default: 250,000. A further call that would have to wait
+    /// fails at once with [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
+    pub fn max_waiters(mut self, max_waiters: usize) -> Self {
+        self.defaults.max_waiters = max_waiters;
         self
     }
 
@@ -330,7 +218,28 @@ impl LockManagerBuilder {
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn build(self) -> Result<LockManager, LockError> {
+        let locks = self.open()?;
+        locks.engine.connect().await?;
+        Ok(locks)
+    }
+
+    /// Returns the lock manager at once, and connects in the background. So a service can start while its store is down. Until the store
+    /// answers, calls behave as in any outage. [`LockManager::ping`] tells when it does.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if an option has a value that can't be used.
+    pub fn build_lazy(self) -> Result<LockManager, LockError> {
+        let locks = self.open()?;
+        locks.connect_in_background()?;
+        Ok(locks)
+    }
+
+    fn open(self) -> Result<LockManager, LockError> {
         self.defaults.check()?;
+        if self.defaults.max_waiters == 0 {
+            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
+        }
         self.settings.connect_timeout.map_or(Ok(()), |timeout| check_timeout("connect_timeout", timeout))?;
         let store = self.source.open(&self.settings)?;
         let owner = self.owner.unwrap_or_else(default_owner);
@@ -341,7 +250,6 @@ impl LockManagerBuilder {
             source: StoreError::permanent(error.to_string()),
         })?;
         let engine = Arc::new(Engine::new(store, &owner, self.defaults).observed(listener, self.shown_keys));
-        engine.connect().await?;
         Ok(LockManager { engine })
     }
 }

@@ -46,6 +46,8 @@ pub(crate) struct LocalQueue {
     hand_over: Mutex<Option<HandOver>>,
     /// The last result of an idempotent call, once a caller waits for one. The callers get it that wait at that moment.
     result: OnceLock<watch::Sender<Option<Arc<str>>>>,
+    /// Held by the caller that polls the store for a result.
+    pub(crate) result_poller: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
     /// By when the caller at the front does something, in nanoseconds on the monotonic clock.
     due: AtomicU64,
@@ -93,6 +95,10 @@ enum Heard {
 }
 
 impl LocalQueues {
+    pub(crate) fn len(&self) -> usize {
+        self.by_name.lock().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
     /// Joins the queue for `key`, at its end.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
         let name = (Handle::try_current().ok().map(|runtime| runtime.id()), key.clone());
@@ -117,11 +123,26 @@ impl LocalQueue {
             front: Arc::new(Semaphore::new(WIDTH as usize)),
             hand_over: Mutex::default(),
             result: OnceLock::new(),
+            result_poller: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
             due: AtomicU64::new(u64::MAX),
             held: Mutex::default(),
             heard: Mutex::default(),
         }
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.name.1
+    }
+
+    /// Wakes all waiters, so that they form a new queue. Callers that nobody polls stay behind.
+    pub(crate) fn abandon(&self) {
+        let mut queues = self.queues.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        if queues.get(&self.name).is_some_and(|known| std::ptr::eq(known.as_ptr(), self)) {
+            queues.remove(&self.name);
+        }
+        drop(queues);
+        self.front.close();
     }
 
     /// Gives the result of an idempotent call to all that wait here for one.
@@ -244,23 +265,22 @@ impl LocalWaiter {
     /// Goes to the front, if there is room and nobody waits for it.
     pub(crate) fn front_at_once(self, mode: LockMode) -> Result<Front, LocalWaiter> {
         match self.queue.front.clone().try_acquire_many_owned(width(mode)) {
-            Ok(room) => Ok(self.at_front(Some(room))),
+            Ok(room) => Ok(self.at_front(room)),
             Err(_) => Err(self),
         }
     }
 
-    /// Waits until the caller is at the front. Callers that share the lock are there together.
+    /// Waits until the caller is at the front. Callers that share the lock are there together. Returns `None` if the queue is abandoned.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the place is given up.
-    pub(crate) async fn front(self, mode: LockMode) -> Front {
-        // Nobody closes the semaphore.
-        let room = self.queue.front.clone().acquire_many_owned(width(mode)).await.ok();
-        self.at_front(room)
+    pub(crate) async fn front(self, mode: LockMode) -> Option<Front> {
+        let room = self.queue.front.clone().acquire_many_owned(width(mode)).await.ok()?;
+        Some(self.at_front(room))
     }
 
-    fn at_front(self, room: Option<OwnedSemaphorePermit>) -> Front {
+    fn at_front(self, room: OwnedSemaphorePermit) -> Front {
         self.queue.expect_within(LONGEST_SILENCE);
         Front { room, queue: self.queue.clone() }
     }
@@ -274,7 +294,7 @@ impl Drop for LocalWaiter {
 
 /// The front of the queue. The next caller gets it when this is dropped.
 pub(crate) struct Front {
-    room: Option<OwnedSemaphorePermit>,
+    room: OwnedSemaphorePermit,
     queue: Arc<LocalQueue>,
 }
 
@@ -290,7 +310,7 @@ impl Front {
 
     /// Leaves a place in the store's queue to the next caller, if that can come to the front at once. Otherwise, the place is given up.
     pub(crate) fn leave_place(self, place: StoreWait) {
-        let is_alone = self.room.as_ref().is_some_and(|room| room.num_permits() == WIDTH as usize);
+        let is_alone = self.room.num_permits() == WIDTH as usize;
         let parked = if is_alone && self.queue.waiting() > 0 { place.park() } else { None };
         if let Some(parked) = parked {
             self.leave(HandOver::StoreWait(place, parked));

@@ -1,9 +1,11 @@
+use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use super::LocalQueue;
+use crate::admission::{Admission, Lane, Outage};
 use crate::clock::Time;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Terms;
@@ -12,6 +14,9 @@ use crate::store::{Acquired, Store, StoreError, WaitEvent};
 
 /// What came of waiting in the store's queue. Nothing if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
+
+/// Stands for the time of the last request while the store can't know of the caller.
+const NOT_ADMITTED: u64 = 0;
 
 /// A place in the store's queue, as a future that ends with the lock.
 ///
@@ -32,8 +37,14 @@ impl StoreWait {
         acquisition: Acquisition,
         queue: &Arc<LocalQueue>,
     ) -> StoreWait {
-        let asked = Arc::new(AtomicU64::new(0));
-        let waiting = Box::pin(wait(store, acquisition.clone(), Arc::downgrade(queue), asked.clone()));
+        let asked = Arc::new(AtomicU64::new(NOT_ADMITTED));
+        let waiting = Box::pin(wait(
+            store,
+            watchdog.admission().clone(),
+            acquisition.clone(),
+            Arc::downgrade(queue),
+            asked.clone(),
+        ));
         StoreWait { waiting: Some(waiting), acquisition, asked, watchdog }
     }
 
@@ -76,7 +87,7 @@ impl Future for StoreWait {
 
 impl Drop for StoreWait {
     fn drop(&mut self) {
-        if self.waiting.take().is_some() {
+        if self.waiting.take().is_some() && self.asked.load(Ordering::Acquire) != NOT_ADMITTED {
             self.watchdog.release(self.acquisition.clone());
         }
     }
@@ -85,25 +96,56 @@ impl Drop for StoreWait {
 /// It doesn't keep the queue: the queue may keep it.
 async fn wait(
     store: Arc<dyn Store>,
+    admission: Arc<Admission>,
     acquisition: Acquisition,
     queue: Weak<LocalQueue>,
     asked: Arc<AtomicU64>,
 ) -> Waited {
     let request = &acquisition.request;
     let locks = acquisition.locks(request.terms.command_timeout);
-    let report = |event: WaitEvent<'_>| match event {
-        WaitEvent::Asking => {
-            request.context.count_attempt();
-            asked.store(Time::now().as_nanos(), Ordering::Release);
-        }
-        WaitEvent::Refused(refusal) => {
-            queue.upgrade().inspect(|queue| queue.refused(refusal));
-            acquisition.reporter().refused(refusal, false);
-        }
-        WaitEvent::Failed(error) => {
-            queue.upgrade().inspect(|queue| queue.failed(error));
-            acquisition.reporter().failed(error);
+    let is_asking = AtomicBool::new(false);
+    let report = |event: WaitEvent<'_>| {
+        let was_asking = is_asking.swap(matches!(event, WaitEvent::Asking), Ordering::Relaxed);
+        match event {
+            WaitEvent::Asking => {
+                request.context.count_attempt();
+                asked.store(Time::now().as_nanos(), Ordering::Release);
+            }
+            WaitEvent::Refused(refusal) => {
+                was_asking.then(|| admission.breaker.record(&request.keys, None));
+                queue.upgrade().inspect(|queue| queue.refused(refusal));
+                acquisition.reporter().refused(refusal, false);
+            }
+            WaitEvent::Failed(error) => {
+                admission.breaker.record(&request.keys, Some(error));
+                queue.upgrade().inspect(|queue| queue.failed(error));
+                acquisition.reporter().failed(error);
+            }
         }
     };
-    Some(store.wait(*locks.first()?, &report)?.await)
+    let on_outage = |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
+    let mut waiting = store.wait(*locks.first()?, &report)?;
+    // The store's future sends a request only when it is polled. So it is polled only with a permit.
+    loop {
+        let permit = match admission.try_admit(&request.keys, Lane::Waiter) {
+            Some(permit) => permit,
+            None => Box::pin(admission.admit_when_up(&request.keys, Lane::Waiter, on_outage)).await,
+        };
+        asked.fetch_max(NOT_ADMITTED + 1, Ordering::AcqRel);
+        let until_idle = poll_fn(|cx| match waiting.as_mut().poll(cx) {
+            Poll::Pending if !is_asking.load(Ordering::Relaxed) => Poll::Ready(None),
+            polled => polled.map(Some),
+        });
+        if let Some(answer) = until_idle.await {
+            return Some(answer);
+        }
+        drop(permit);
+        next_poll().await;
+    }
+}
+
+/// Relies on another future to have registered the waker.
+async fn next_poll() {
+    let mut was_polled = false;
+    poll_fn(|_| if std::mem::replace(&mut was_polled, true) { Poll::Ready(()) } else { Poll::Pending }).await;
 }

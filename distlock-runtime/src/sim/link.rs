@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use super::Process;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Save, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError, Unsupported,
+    WaitEvent,
 };
 use crate::stores::MemoryStore;
 
@@ -182,6 +183,14 @@ impl fmt::Debug for Link {
 impl Store for Link {
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, 4))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(self.ask(lock.timeout, |_| ()))
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

@@ -5,10 +5,12 @@ use std::path::Path;
 use super::tidy::{File, files, none_of};
 
 /// From the top down. A layer may import only what stands below it. So there is no circle among them.
-const LAYERS: &[&str] = &["private", "postgres", "manager", "call", "queue", "lease", "request", "events", "stores"];
+const LAYERS: &[&str] =
+    &["private", "postgres", "manager", "call", "queue", "lease", "admission", "request", "events", "stores"];
 
 /// What everybody may import, from the top down, too.
-const GROUND: &[&str] = &["options", "backoff", "key", "error", "store", "text", "fence", "token", "task", "clock"];
+const GROUND: &[&str] =
+    &["options", "backoff", "key", "error", "store", "text", "fence", "token", "gauge", "task", "clock"];
 
 /// What only some layers may name. The simulation puts something in their place, so that it can repeat a run exactly. It has no real store,
 /// and no listener.

@@ -20,7 +20,7 @@ use super::queries::{Queries, Query};
 use super::target::Target;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Save, Store,
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Save, Shard, Store,
     StoreError, Unsupported,
 };
 use crate::stores::notes::Notes;
@@ -113,9 +113,9 @@ impl PostgresStore {
             if let Some(fence) = row.get("fence")? {
                 return Ok(Reply::Granted(Grant { fencing_token: fencing_token(fence, lock), contended: false }));
             }
-            if lock.next_try == Some(Duration::ZERO) {
-                let refusal =
-                    Refusal { unsettled: self.are_in_doubt(locks), ..Refusal::by("another caller", Duration::ZERO) };
+            // A late request of this call may have had the row just now.
+            if lock.next_try == Some(Duration::ZERO) && !self.are_in_doubt(locks) {
+                let refusal = Refusal::by("another caller", Duration::ZERO);
                 return Ok(Reply::Refused { refusal, is_first: false });
             }
         }
@@ -345,6 +345,14 @@ impl Store for PostgresStore {
 
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(async { self.pools.get().await.map(drop) })
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, 20))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(async move { self.query(&self.queries.result, &[&""], lock.timeout).await.map(drop) })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use harness::{inspect, postgres};
 use redis::{Cmd, Value, cmd};
@@ -142,6 +142,14 @@ impl Store for ClientStore {
             };
             self.store.release(locks, &answer).await;
         })
+    }
+
+    fn shard(&self, key: &str) -> Option<Shard> {
+        self.store.shard(key)
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        self.store.ping(lock)
     }
 
     fn may_overtake(&self) -> bool {

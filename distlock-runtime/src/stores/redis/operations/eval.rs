@@ -90,6 +90,15 @@ impl Connection {
         }
     }
 
+    /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right, follows the slot in a cluster, and
+    /// fails on a server that takes no writes.
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        let command = |name| Command::new(name).name(&self.endpoint.name(lock.key), ":ping");
+        // Without scripts, our user needn't have the right to `PEXPIRE`.
+        let ping = if self.link.capabilities.has_scripts { command("PEXPIRE").number(1) } else { command("PTTL") };
+        self.send(&ping, lock.timeout).await.map(drop).map_err(|error| self.explain(error))
+    }
+
     /// Runs a command on the saved result of a lock.
     pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
         let command = scripts::on_result(command, &self.endpoint.name(lock.key));

@@ -139,6 +139,14 @@ impl Servers for Cluster {
         slot(key)
     }
 
+    fn node(&self, key: &str) -> u64 {
+        self.topology.known_owner(slot(key)).map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
+    }
+
+    async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.ping(lock))).await
+    }
+
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
     /// other nodes, and the node may soon have a successor.
     async fn connect(&self) -> Result<(), StoreError> {

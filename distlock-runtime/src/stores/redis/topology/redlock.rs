@@ -16,15 +16,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
 use self::node::Node;
 use self::placement::Placements;
 use self::quorum::{Attempts, Count, Tally, Verdict};
 use self::request::Request;
 use self::round::{Ready, Round};
 use super::server::Server;
+use super::store::{MAX_IN_FLIGHT, Servers};
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::redis::protocol::identity::Identity;
 
@@ -67,6 +71,20 @@ impl Redlock {
         let rest = async { while round.next().await.is_some() {} };
         let _ = tokio::time::timeout(GRACE, rest).await;
         Ok(())
+    }
+
+    async fn ping(&self, lock: Lock<'_>) -> Result<(), StoreError> {
+        let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
+        for (index, node) in self.nodes.iter().enumerate() {
+            pings.push(async move { (index, node.server.ping(&lock).await) });
+        }
+        while let Some((node, answer)) = pings.next().await {
+            count.add(node, answer.map(|()| true));
+            if count.verdict() == Verdict::Yes {
+                return Ok(());
+            }
+        }
+        Err(count.unanswered(&self.nodes).nothing_done())
     }
 
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
@@ -260,6 +278,14 @@ impl Store for Redlock {
 
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(self.connect())
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(self.ping(lock))
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

@@ -1,5 +1,7 @@
 //! One Redis server, or the primary of a service that sentinels look after.
 
+mod release;
+
 use std::fmt;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::time::Duration;
 use redis::Value;
 use tracing::warn;
 
+use self::release::released;
 use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
@@ -16,7 +19,7 @@ use crate::store::{Answer, Lock, Released, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
-use crate::stores::redis::protocol::scripts::{FREE, MINT, RELEASE, Script};
+use crate::stores::redis::protocol::scripts::{MINT, RELEASE, Script};
 use crate::stores::redis::protocol::value::Value as OurValue;
 use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
@@ -216,62 +219,6 @@ impl Server {
         self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
     }
 
-    /// Releases a lock without a look at its queue, which may be on another node of the cluster for a moment. Waiting callers find out when
-    /// they ask again.
-    pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
-        self.connection(lock.timeout).await?.run(&FREE, lock).await.map(released)
-    }
-
-    async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        let begin = Time::now();
-        let answers = self.run_all(|_| &RELEASE, locks).await;
-        for (index, released_one) in self.release_again(locks, answers, begin).await.into_iter().enumerate() {
-            answer(index, released_one.map(released));
-        }
-    }
-
-    /// Releases a lock that others may wait for, unless `answer` says that the server couldn't be asked for the usual release.
-    async fn release_by_script(
-        &self,
-        lock: &Lock<'_>,
-        mut answer: Result<i64, StoreError>,
-        begin: Time,
-    ) -> Result<Released, StoreError> {
-        if answer.is_ok() {
-            answer = self.connection(lock.timeout).await?.release(&since(begin, lock)).await;
-        }
-        match answer {
-            Err(error) if error.is_interrupted() => {
-                let answer = self.release_again(from_ref(lock), vec![Err(error)], begin).await.pop();
-                answer.unwrap_or_else(too_few).map(released)
-            }
-            answer => answer.map(released),
-        }
-    }
-
-    /// Sends releases once more if the connection turned out to be closed: the server may have closed an idle one. From now on "not held" says
-    /// nothing, because the first request may have released the lock.
-    async fn release_again(
-        &self,
-        locks: &[Lock<'_>],
-        answers: Vec<Result<i64, StoreError>>,
-        begin: Time,
-    ) -> Vec<Result<i64, StoreError>> {
-        if !answers.iter().any(|answer| answer.as_ref().is_err_and(StoreError::is_interrupted)) {
-            return answers;
-        }
-        let locks: Vec<_> = locks.iter().map(|lock| since(begin, lock)).collect();
-        let again = match locks.as_slice() {
-            [lock] => vec![async { self.connection(lock.timeout).await?.release(lock).await }.await],
-            locks => self.run_all(|_| &RELEASE, locks).await,
-        };
-        let better = |(first, again): (Result<i64, _>, Result<i64, _>)| match (first, again) {
-            (Err(_), Ok(1)) => Ok(1),
-            (first, _) => first,
-        };
-        answers.into_iter().zip(again).map(better).collect()
-    }
-
     /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether they can, once, and logs it.
     async fn try_to_publish(&self) {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
@@ -287,11 +234,6 @@ impl Server {
 /// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any more.
 fn renewed(answer: i64) -> Renewed {
     if answer > 0 { Renewed::Extended } else { Renewed::Lost }
-}
-
-/// What a release has answered.
-fn released(answer: i64) -> Released {
-    Released { held: answer == 1, settled: true }
 }
 
 impl Servers for Server {
@@ -356,6 +298,13 @@ impl Servers for Server {
         }
         // The future is in a box, so that the usual release needs no room for it.
         Box::pin(self.release_by_script(lock, answer, begin)).await
+    }
+
+    async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        match self.connection(self.connect_timeout).await?.ping(lock).await {
+            Err(error) if error.is_interrupted() => self.connection(self.connect_timeout).await?.ping(lock).await,
+            answer => answer,
+        }
     }
 
     async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {

@@ -12,7 +12,8 @@ use futures_util::future::{join, join_all};
 use super::part::Part;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Shard, Store, StoreError,
+    Unsupported,
 };
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
@@ -22,12 +23,22 @@ use crate::stores::waiting::Reply;
 use crate::stores::waiting::ask_until_granted;
 use crate::stores::wakeups::Wakeups;
 
+/// A server answers this many pipelined acquisitions within some milliseconds.
+pub(super) const MAX_IN_FLIGHT: usize = 256;
+
 /// What a [`RedisStore`] asks: one server, or the nodes of a cluster.
 pub(crate) trait Servers: fmt::Debug + Send + Sync + 'static {
     /// The slot of a lock. Only locks of one slot can be acquired in one step.
     fn slot(&self, _key: &str) -> u16 {
         0
     }
+
+    /// Tells the node that has a key from the others.
+    fn node(&self, _key: &str) -> u64 {
+        0
+    }
+
+    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
 
@@ -213,6 +224,14 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(self.servers.connect())
+    }
+
+    fn shard(&self, key: &str) -> Option<Shard> {
+        Some(Shard::new(self.servers.node(key), MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(async move { self.servers.ping(&lock).await })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

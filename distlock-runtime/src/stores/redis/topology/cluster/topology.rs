@@ -88,7 +88,7 @@ impl Topology {
         if self.since_asked() >= OVERDUE { None } else { self.known_owner(slot) }
     }
 
-    fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
+    pub(super) fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
         let state = self.read();
         state.nodes.get(state.map.owner(slot)?).map(|node| node.server.clone())
     }

@@ -1,0 +1,215 @@
+//! The circuit breaker.
+//!
+//! ```text
+//! up ── a request fails ──▶ suspect ── pings fail, and no request succeeds ──▶ down
+//!  ▲                           │ a request or a ping succeeds                    │ a ping succeeds
+//!  └───────────────────────────┴─────────────────────────────────────────────────┘
+//! ```
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::lanes::Lanes;
+use crate::clock::Time;
+use crate::events::FailureLog;
+use crate::key::{Key, Keys};
+use crate::store::{Lock, Store, StoreError};
+use crate::task;
+
+/// For how long a shard must fail to be down. A closed connection is replaced faster.
+const GRACE: Duration = Duration::from_millis(300);
+
+/// The pause before each ping, in milliseconds. The jitter keeps processes from returning all at once.
+const PAUSE: std::ops::Range<u64> = 100..200;
+
+pub(crate) struct Breaker {
+    store: Arc<dyn Store>,
+    timeout: Duration,
+    incidents: Mutex<Vec<Arc<Incident>>>,
+    /// Spares the usual request the mutex.
+    has_incidents: AtomicBool,
+    lanes: Arc<Lanes>,
+    log: Arc<FailureLog>,
+    pub(super) runtime: OnceLock<Handle>,
+}
+
+/// A shard that is suspect or down.
+struct Incident {
+    shard: u64,
+    state: Mutex<State>,
+    /// It has no permits, and is closed at the end. That wakes the calls in their order.
+    end: Semaphore,
+}
+
+struct State {
+    /// The next ping's key. It follows the calls, so one broken key can't keep its shard down.
+    key: Key,
+    has_answered: bool,
+    /// Set while the shard is down: the error of the last ping, and how long that took.
+    down: Option<(StoreError, Duration)>,
+}
+
+/// A shard is down.
+pub(crate) struct Outage {
+    incident: Arc<Incident>,
+    pub(crate) error: StoreError,
+    /// How long a request would take to fail.
+    pub(crate) latency: Duration,
+}
+
+impl Outage {
+    pub(crate) async fn ended(&self) {
+        let _closed = self.incident.end.acquire().await;
+    }
+}
+
+impl Breaker {
+    pub(super) fn new(store: Arc<dyn Store>, timeout: Duration, lanes: Arc<Lanes>, log: Arc<FailureLog>) -> Breaker {
+        let (incidents, has_incidents) = Default::default();
+        Breaker { store, timeout, incidents, has_incidents, lanes, log, runtime: OnceLock::new() }
+    }
+
+    /// Records the outcome of a request.
+    pub(crate) fn record(self: &Arc<Self>, keys: &Keys, error: Option<&StoreError>) {
+        match error {
+            Some(error) => self.record_key(keys.iter().nth(error.index()).unwrap_or(keys.first()), Some(error)),
+            // A refusal of several keys may have reached only some of their shards.
+            None if keys.len() > 1 => {}
+            None => self.record_key(keys.first(), None),
+        }
+    }
+
+    pub(crate) fn record_key(self: &Arc<Self>, key: &Key, error: Option<&StoreError>) {
+        if error.is_some_and(StoreError::is_transient) {
+            self.suspect(key);
+        } else if let Some(incident) = self.incident(key) {
+            incident.state().has_answered = true;
+        }
+    }
+
+    /// Pings the shard of a key for the application. After a success, the next call is admitted.
+    pub(crate) async fn ping(self: &Arc<Self>, key: &Key) -> Result<(), StoreError> {
+        let answer = self.send_ping(key).await;
+        match self.incident(key) {
+            Some(incident) if answer.is_ok() => self.end(&incident),
+            _ => self.record_key(key, answer.as_ref().err()),
+        }
+        answer
+    }
+
+    /// Returns the outage of a key's shard. `index` is the key's among those of its call.
+    pub(super) fn outage(&self, key: &Key, index: usize) -> Option<Outage> {
+        let incident = self.incident(key)?;
+        let mut state = incident.state();
+        state.key = key.clone();
+        let (error, latency) = state.down.as_ref()?;
+        let error = StoreError::transient(format!("the store is down: {error}")).at(index);
+        Some(Outage { incident: incident.clone(), error, latency: *latency })
+    }
+
+    /// Waits for each shard that is suspect or down. Returns whether there was one.
+    pub(crate) async fn recovery(&self, keys: &Keys) -> bool {
+        let incidents: Vec<_> = keys.iter().filter_map(|key| self.incident(key)).collect();
+        for incident in &incidents {
+            let _closed = incident.end.acquire().await;
+        }
+        !incidents.is_empty()
+    }
+
+    fn suspect(self: &Arc<Self>, key: &Key) {
+        let (Some(shard), Some(runtime)) = (self.shard(key), self.runtime.get()) else { return };
+        let mut incidents = self.incidents();
+        if incidents.iter().any(|incident| incident.shard == shard) {
+            return;
+        }
+        let state = Mutex::new(State { key: key.clone(), has_answered: false, down: None });
+        let incident = Arc::new(Incident { shard, state, end: Semaphore::new(0) });
+        incidents.push(incident.clone());
+        self.has_incidents.store(true, Ordering::Relaxed);
+        drop(incidents);
+        task::spawn_on(runtime, Probe { breaker: self.clone(), incident }.run());
+    }
+
+    fn end(&self, incident: &Arc<Incident>) {
+        let mut incidents = self.incidents();
+        incidents.retain(|other| !Arc::ptr_eq(other, incident));
+        self.has_incidents.store(!incidents.is_empty(), Ordering::Relaxed);
+        drop(incidents);
+        incident.end.close();
+    }
+
+    async fn send_ping(&self, key: &Key) -> Result<(), StoreError> {
+        self.store.ping(Lock { timeout: self.timeout, ..Lock::new(key.as_str(), "", Duration::ZERO) }).await
+    }
+
+    fn incident(&self, key: &Key) -> Option<Arc<Incident>> {
+        let shard = self.has_incidents.load(Ordering::Relaxed).then(|| self.shard(key))??;
+        self.incidents().iter().find(|incident| incident.shard == shard).cloned()
+    }
+
+    fn shard(&self, key: &Key) -> Option<u64> {
+        self.store.shard(key.as_str()).map(|shard| shard.id)
+    }
+
+    fn incidents(&self) -> MutexGuard<'_, Vec<Arc<Incident>>> {
+        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Incident {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_over(&self) -> bool {
+        let state = self.state();
+        self.end.is_closed() || state.has_answered && state.down.is_none()
+    }
+}
+
+/// Pings a shard until it answers.
+struct Probe {
+    breaker: Arc<Breaker>,
+    incident: Arc<Incident>,
+}
+
+impl Probe {
+    async fn run(self) {
+        let Probe { breaker, incident } = &self;
+        let (begin, mut log) = (Time::now(), None);
+        while let Some((error, latency)) = self.next_failure().await {
+            if Time::now().saturating_since(begin) >= GRACE {
+                incident.state().down = Some((error.copy(), latency));
+                breaker.lanes.reset(incident.shard);
+                log.get_or_insert_with(|| breaker.log.down(begin, &error)).still_down(&error);
+            }
+        }
+        if let Some(log) = log {
+            log.back();
+        }
+    }
+
+    /// A permanent error ends the incident, too: calls must see it, and waiting won't fix it.
+    async fn next_failure(&self) -> Option<(StoreError, Duration)> {
+        let Probe { breaker, incident } = self;
+        tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
+        let (key, sent) = (incident.state().key.clone(), Time::now());
+        // After a failover, another shard has the key.
+        if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
+            return None;
+        }
+        let error = breaker.send_ping(&key).await.err().filter(|error| error.is_transient() && !incident.is_over())?;
+        Some((error, Time::now().saturating_since(sent)))
+    }
+}
+
+impl Drop for Probe {
+    /// A panic of the store or of the log must not keep the shard down.
+    fn drop(&mut self) {
+        self.breaker.end(&self.incident);
+    }
+}

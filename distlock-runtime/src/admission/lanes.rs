@@ -1,0 +1,134 @@
+//! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no kind queues behind another.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::runtime::{self, Handle};
+use tokio::sync::Semaphore;
+
+use crate::gauge::Gauge;
+use crate::store::Shard;
+use crate::task;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    New,
+    /// Calls that have waited out an outage, and other requests that aren't urgent.
+    Backlog,
+    /// Calls that already wait for a held lock. The store keeps a free lock for them only briefly.
+    Waiter,
+    /// The watchdog's releases.
+    Cleanup,
+    /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they would outrun the releases.
+    Yielding,
+}
+
+impl Lane {
+    fn limit(self, shard: Shard) -> usize {
+        let divisor = match self {
+            Lane::New | Lane::Cleanup => 1,
+            Lane::Waiter => 2,
+            Lane::Backlog => 4,
+            Lane::Yielding => 8,
+        };
+        (shard.max_in_flight / divisor).clamp(1, Semaphore::MAX_PERMITS)
+    }
+}
+
+pub(super) struct Lanes {
+    limiters: Mutex<Vec<(Id, Weak<Limiter>)>>,
+    queued_cleanups: Gauge,
+    timeout: Duration,
+    pub(super) runtime: OnceLock<Handle>,
+}
+
+/// Each runtime has its own lanes, as it has its own connections. So a blocked one delays no other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Id {
+    shard: u64,
+    lane: Lane,
+    runtime: Option<runtime::Id>,
+}
+
+/// One lane. It exists while requests are in it.
+struct Limiter {
+    slots: Semaphore,
+    has_moved: AtomicBool,
+    is_watched: AtomicBool,
+}
+
+pub(super) struct Slot(Arc<Limiter>);
+
+impl Lanes {
+    pub(super) fn new(timeout: Duration) -> Lanes {
+        Lanes { limiters: Mutex::default(), queued_cleanups: Gauge::default(), timeout, runtime: OnceLock::new() }
+    }
+
+    pub(super) fn must_yield(&self, lane: Lane) -> bool {
+        matches!(lane, Lane::New | Lane::Backlog) && self.queued_cleanups.get() > 0
+    }
+
+    pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
+        let limiter = self.limiter(shard, lane);
+        limiter.slots.try_acquire().ok()?.forget();
+        Some(Slot(limiter))
+    }
+
+    /// Returns `None` if the lane is reset meanwhile.
+    pub(super) async fn enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
+        if let Some(slot) = self.try_enter(shard, lane) {
+            return Some(slot);
+        }
+        let limiter = self.limiter(shard, lane);
+        if let Some(runtime) = self.runtime.get().filter(|_| !limiter.is_watched.swap(true, Ordering::Relaxed)) {
+            task::spawn_on(runtime, reset_if_stuck(Arc::downgrade(&limiter), self.timeout));
+        }
+        let _queued = (lane == Lane::Cleanup).then(|| self.queued_cleanups.count());
+        limiter.slots.acquire().await.ok()?.forget();
+        Some(Slot(limiter))
+    }
+
+    /// Wakes all that queue for a shard.
+    pub(super) fn reset(&self, shard: u64) {
+        let removed: Vec<_> = self.limiters().extract_if(.., |(id, _)| id.shard == shard).collect();
+        removed.iter().filter_map(|(_, limiter)| limiter.upgrade()).for_each(|limiter| limiter.slots.close());
+    }
+
+    fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
+        let id = Id { shard: shard.id, lane, runtime: Handle::try_current().ok().map(|runtime| runtime.id()) };
+        let mut limiters = self.limiters();
+        let known = limiters.iter().find(|known| known.0 == id).and_then(|known| known.1.upgrade());
+        known.filter(|limiter| !limiter.slots.is_closed()).unwrap_or_else(|| {
+            let slots = Semaphore::new(lane.limit(shard));
+            let limiter = Arc::new(Limiter { slots, has_moved: false.into(), is_watched: false.into() });
+            limiters.retain(|known| known.0 != id && known.1.strong_count() > 0);
+            limiters.push((id, Arc::downgrade(&limiter)));
+            limiter
+        })
+    }
+
+    fn limiters(&self) -> MutexGuard<'_, Vec<(Id, Weak<Limiter>)>> {
+        self.limiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// If no request ends for longer than its timeout, the slots belong to futures that nobody polls. The others then move to a new limiter.
+async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
+    let mut quarters = 0;
+    loop {
+        tokio::time::sleep(timeout / 4).await;
+        let Some(limiter) = limiter.upgrade() else { return };
+        quarters = if limiter.has_moved.swap(false, Ordering::Relaxed) { 0 } else { quarters + 1 };
+        if quarters > 4 {
+            return limiter.slots.close();
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.has_moved.store(true, Ordering::Relaxed);
+        self.0.slots.add_permits(1);
+    }
+}

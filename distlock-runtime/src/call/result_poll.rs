@@ -1,0 +1,67 @@
+//! An idempotent call may wait behind other work of its process, or for another one of its keys. Then the store's queue doesn't tell it of a
+//! saved result, so it polls for one.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select;
+
+use super::claim::NoLock;
+use super::engine::Engine;
+use crate::admission::Lane;
+use crate::clock::Time;
+use crate::queue::LocalQueue;
+use crate::request::Request;
+
+/// A call that gets its lock at once has it by then.
+const FIRST_LOOK: Duration = Duration::from_millis(100);
+const BETWEEN_LOOKS: Duration = Duration::from_secs(1);
+
+/// The average time between two repeated looks of the whole lock manager, at least.
+const SPACING: Duration = Duration::from_millis(20);
+
+/// Waits for a result in a local queue. One of its callers polls for all.
+pub(super) async fn result_for_queue(engine: &Engine, request: &Request, queue: &LocalQueue) -> NoLock {
+    if request.result_key().is_none() {
+        return pending().await;
+    }
+    let published = pin!(async { NoLock::Done(queue.next_result().await) });
+    let polled = pin!(async {
+        let _alone = queue.result_poller.lock().await;
+        let found = Box::pin(poll_for_result(engine, request)).await;
+        if let NoLock::Done(result) = &found {
+            queue.publish(result.clone());
+        }
+        found
+    });
+    select(published, polled).await.factor_first().0
+}
+
+/// Ends with a result, or with the lock manager.
+pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
+    let (_counted, mut pause) = (engine.result_pollers.count(), FIRST_LOOK);
+    loop {
+        if let Err(error) = engine.pause(pause).await {
+            return error.into();
+        }
+        if let Err(no_lock) = look_for_result(engine, request, Lane::Backlog).await {
+            return no_lock;
+        }
+        let pollers = u32::try_from(engine.result_pollers.get()).unwrap_or(u32::MAX);
+        pause = BETWEEN_LOOKS.max((SPACING * pollers).mul_f64(0.5 + fastrand::f64()));
+    }
+}
+
+/// Looks once for the saved result of a call.
+pub(super) async fn look_for_result(engine: &Engine, request: &Request, lane: Lane) -> Result<(), NoLock> {
+    let Some(key) = request.result_key() else { return Ok(()) };
+    let timeout = request.terms.command_timeout;
+    let until = Time::now().saturating_add(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
+    let look = Box::pin(async {
+        let _permit = engine.admission().admit(&key.clone().into(), lane).await.ok()?;
+        engine.store.result(request.lock(key, "", timeout)).await.ok()?
+    });
+    // If there was no answer, the call learns of the result when it asks for the lock.
+    engine.until_or_closed(until, look).await?.flatten().map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
+}

@@ -1,0 +1,131 @@
+//! The builder's settings for its store.
+
+use std::time::Duration;
+
+use super::LockManagerBuilder;
+use crate::stores::ServerCheck;
+#[cfg(doc)]
+use crate::{LockError, LockManager};
+
+impl LockManagerBuilder {
+    /// Sets how the keys in Redis begin. Default: `lock:`. The lock `order:42` then is the key `lock:{order:42}`. Services that share a Redis
+    /// need different prefixes, or they share their locks. Braces aren't allowed.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.settings.prefix = prefix.into();
+        self
+    }
+
+    /// Sets the schema of the tables in PostgreSQL. Default: `public`. Services that share a database need different schemas, or they share
+    /// their locks. [`LockManager::migrate`] creates the schema, if there is none. Needs the Cargo feature `postgres`.
+    #[cfg(feature = "postgres")]
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.settings.schema = Some(schema.into());
+        self
+    }
+
+    /// Sets how long to wait for a connection. Default: the `connect_timeout` of a PostgreSQL URL, or 2 s.
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.connect_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the certificate authorities that distlock trusts, as a PEM text. They replace those of your system. Needs the Cargo
+    /// feature `tls`.
+    ///
+    /// They are for URLs with TLS, such as `rediss://`, and count for sentinels and servers.
+    ///
+    /// # Errors
+    ///
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the text has no certificate, if one can't be used, or if
+    /// the URL asks for no TLS.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use distlock::LockManager;
+    ///
+    /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = LockManager::builder().url("rediss://10.0.0.1").root_certificates(std::fs::read("ca.pem")?);
+    /// let locks = builder.build().await?;
+    /// # Ok(()) }
+    /// ```
+    #[cfg(feature = "tls")]
+    pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
+        self.settings.certificates.roots = Some(pem.into());
+        self
+    }
+
+    /// Sets the certificate and the private key by which the store recognises your service, both as PEM texts. Needs the Cargo
+    /// feature `tls`.
+    ///
+    /// Redis asks for them if it has `tls-auth-clients yes`. Put intermediate certificates behind your own one. They are for URLs
+    /// with TLS, such as `rediss://`, and count for sentinels and servers.
+    ///
+    /// # Errors
+    ///
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] if the texts can't be used or don't belong together, or if
+    /// the URL asks for no TLS.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use distlock::LockManager;
+    ///
+    /// # async fn connect() -> Result<(), Box<dyn std::error::Error>> {
+    /// let (certificate, key) = (std::fs::read("client.pem")?, std::fs::read("client.key")?);
+    /// let builder = LockManager::builder().url("rediss://10.0.0.1").client_certificate(certificate, key);
+    /// let locks = builder.build().await?;
+    /// # Ok(()) }
+    /// ```
+    #[cfg(feature = "tls")]
+    pub fn client_certificate(mut self, certificate_pem: impl Into<Vec<u8>>, key_pem: impl Into<Vec<u8>>) -> Self {
+        self.settings.certificates.client = Some((certificate_pem.into(), key_pem.into()));
+        self
+    }
+
+    /// Sets how many replicas must have a lock before it counts as held, so that a failover loses fewer locks. Default: 0.
+    ///
+    /// The replicas have the [command timeout](Self::command_timeout) to confirm the lock. If too few of them do, distlock gives
+    /// the lock back, and the attempt has failed. With `retry` or `wait`, the call goes on. Each lock costs one more round trip,
+    /// and the Redis user needs the right `+wait`.
+    ///
+    /// A failover can still lose a lock:
+    ///
+    /// - A replica that doesn't have the lock can be promoted, unless you ask for all replicas.
+    /// - Renewals aren't confirmed. So a lock may end early on a replica that lags behind.
+    /// - A replica confirms what it has in memory, and not what it has on its disk.
+    ///
+    /// # Errors
+    ///
+    /// [`build`](Self::build) fails with [`LockError::InvalidOption`] for `memory://`, for several independent servers, and for a
+    /// store of your own.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use distlock::LockManager;
+    ///
+    /// # async fn connect() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::builder().url("redis-sentinel://10.0.0.1,10.0.0.2#locks").replica_acks(1).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn replica_acks(mut self, replicas: u32) -> Self {
+        self.settings.replica_acks = replicas;
+        self
+    }
+
+    /// Turns off one warning about the settings of Redis. Call it again for each further one.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockManager, ServerCheck};
+    ///
+    /// // This Redis saves no data on purpose, so there is no need for a warning at each start.
+    /// let builder = LockManager::builder().url("redis://127.0.0.1").skip_check(ServerCheck::Persistence);
+    /// ```
+    pub fn skip_check(mut self, check: ServerCheck) -> Self {
+        self.settings.skipped_checks.push(check);
+        self
+    }
+}

@@ -1,0 +1,65 @@
+//! Whether a lock manager reaches its store.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::select_ok;
+
+use crate::key::Key;
+use crate::{LockError, LockManager, events, task};
+
+/// How many keys are tried to find the nodes of a cluster.
+const SAMPLES: u32 = 16;
+
+impl LockManager {
+    /// Checks with a request that the store can grant locks, for a readiness probe. It takes no lock, and at most the connect timeout plus
+    /// the command timeout.
+    ///
+    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its [tables](Self::migrate).
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::Store`] with the reason why the store can't.
+    /// - [`LockError::ShuttingDown`] after [`shutdown`](Self::shutdown) has begun.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::connect_lazy("memory://")?;
+    /// let status = if locks.ping().await.is_ok() { 200 } else { 503 };
+    /// assert_eq!(status, 200);
+    /// # Ok(()) }
+    /// ```
+    pub async fn ping(&self) -> Result<(), LockError> {
+        self.engine.ensure_open()?;
+        let mut by_shard = BTreeMap::new();
+        for number in 0..SAMPLES {
+            let key = sample(number)?;
+            by_shard.insert(self.engine.store.shard(key.as_str()).map(|shard| shard.id), key);
+        }
+        let pings: Vec<_> = by_shard.values().map(|key| Box::pin(self.engine.admission().breaker.ping(key))).collect();
+        let failed = |source| LockError::Store { operation: "ping the store".to_owned(), attempts: 1, source };
+        select_ok(pings).await.map(drop).map_err(failed)
+    }
+
+    pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
+        let (store, breaker, key) = (self.store(), self.engine.admission().breaker.clone(), sample(0)?);
+        task::spawn_on(self.engine.watchdog.ensure_running()?, async move {
+            if let Err(error) = store.connect().await {
+                breaker.record_key(&key, Some(&error));
+                events::not_connected(&error);
+            }
+        });
+        Ok(())
+    }
+}
+
+fn sample(number: u32) -> Result<Key, LockError> {
+    Key::new(format!("ping:{number}"))
+}
