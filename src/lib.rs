@@ -56,8 +56,9 @@
 
 pub use distlock_macros::distributed_lock;
 pub use distlock_runtime::{
-    Backoff, DetachableRequest, FencingToken, Key, Lease, LockError, LockEvent, LockEventKind, LockGuard, LockManager,
-    LockManagerBuilder, LockRequest, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, ServerCheck, store,
+    Backoff, Credentials, DetachableRequest, FencingToken, Key, Lease, LockError, LockEvent, LockEventKind, LockGuard,
+    LockManager, LockManagerBuilder, LockRequest, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, ServerCheck,
+    store,
 };
 
 #[cfg(feature = "conformance")]

@@ -50,4 +50,4 @@ pub use lease::Lease;
 pub use manager::IdempotentRequest;
 pub use manager::{DetachableRequest, LockManager, LockManagerBuilder, LockRequest, OnDrop};
 pub use options::{Mode, OnLost, Release};
-pub use stores::{MemoryStore, ServerCheck};
+pub use stores::{Credentials, MemoryStore, ServerCheck};

@@ -5,12 +5,17 @@ pub(crate) mod memory;
 pub(crate) mod postgres;
 pub(crate) mod redis;
 mod certificates;
+mod credentials;
 mod url;
 mod waiting;
+mod heartbeats;
+mod pace;
 mod wakeups;
 mod notes;
 
 pub(crate) use self::certificates::Certificates;
+pub use self::credentials::Credentials;
+pub(crate) use self::credentials::CredentialsProvider;
 pub use self::memory::MemoryStore;
 pub use self::redis::ServerCheck;
 pub(crate) use self::url::unquoted;

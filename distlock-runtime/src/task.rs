@@ -1,9 +1,20 @@
 //! What starts tasks, and makes the tokens. In tests, a simulation can take its place.
 
+use std::cell::Cell;
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
 use uuid::Uuid;
+
+thread_local! {
+    static IS_WATCHDOG: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether [`start`] has made this thread.
+#[cfg(feature = "postgres")]
+pub(crate) fn is_watchdog() -> bool {
+    IS_WATCHDOG.get()
+}
 
 /// Runs `work` as a task of the running runtime.
 pub(crate) fn spawn(work: impl Future<Output = ()> + Send + 'static) {
@@ -28,7 +39,10 @@ pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static)
     }
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
-    thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work))?;
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
+        IS_WATCHDOG.set(true);
+        runtime.block_on(work);
+    })?;
     Ok(handle)
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::invalid;
-use crate::stores::{Certificates, ServerCheck};
+use crate::stores::{Certificates, CredentialsProvider, ServerCheck};
 use crate::{LockError, events};
 
 const PREFIX: &str = "lock:";
@@ -13,6 +13,8 @@ pub(super) struct Settings {
     pub(super) schema: Option<String>,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) certificates: Certificates,
+    pub(super) credentials: CredentialsProvider,
+    pub(super) pool_size: Option<usize>,
     pub(super) replica_acks: u32,
     pub(super) skipped_checks: Vec<ServerCheck>,
 }
@@ -24,6 +26,8 @@ impl Default for Settings {
             schema: None,
             connect_timeout: None,
             certificates: Certificates::default(),
+            credentials: CredentialsProvider::default(),
+            pool_size: None,
             replica_acks: 0,
             skipped_checks: Vec::new(),
         }
@@ -36,6 +40,8 @@ pub(super) enum Setting {
     Schema,
     ConnectTimeout,
     Tls,
+    Credentials,
+    PoolSize,
     ReplicaAcks,
     SkipCheck,
 }
@@ -54,12 +60,23 @@ impl Settings {
 
     /// The settings that differ from their default, each with its method on the builder.
     fn changed(&self) -> impl Iterator<Item = (Setting, &'static str)> {
-        let Settings { prefix, schema, connect_timeout, certificates, replica_acks, skipped_checks } = self;
+        let Settings {
+            prefix,
+            schema,
+            connect_timeout,
+            certificates,
+            credentials,
+            pool_size,
+            replica_acks,
+            skipped_checks,
+        } = self;
         let changed = [
             (prefix != PREFIX).then_some((Setting::Prefix, "prefix")),
             schema.is_some().then_some((Setting::Schema, "schema")),
             connect_timeout.is_some().then_some((Setting::ConnectTimeout, "connect_timeout")),
             certificates.option().map(|option| (Setting::Tls, option)),
+            credentials.0.is_some().then_some((Setting::Credentials, "credentials")),
+            pool_size.is_some().then_some((Setting::PoolSize, "pool_size")),
             (*replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
             (!skipped_checks.is_empty()).then_some((Setting::SkipCheck, "skip_check")),
         ];
@@ -74,7 +91,8 @@ impl Setting {
                 "it is for Redis, and services that share a database need different schemas: see `schema`"
             }
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
-            Setting::ConnectTimeout => "it is for stores that distlock connects to",
+            Setting::PoolSize => "only PostgreSQL has a connection pool",
+            Setting::ConnectTimeout | Setting::Credentials => "it is for stores that distlock connects to",
             Setting::Tls => {
                 "it uses no TLS, and certificates are for a URL that begins with `rediss://`, `rediss-sentinel://` or `postgres://`"
             }

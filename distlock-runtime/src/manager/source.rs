@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::settings::Setting::{ConnectTimeout, Prefix, ReplicaAcks, SkipCheck, Tls};
+use super::settings::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck, Tls};
 use super::settings::{Setting, Settings};
 use crate::error::invalid;
 use crate::store::Store;
@@ -20,7 +20,7 @@ const STORES: &[(&[&str], Open)] = &[
 ];
 
 /// Tests swap the store and keep the rest of the builder, so these are no error without a server.
-const HARMLESS: &[Setting] = &[Prefix, ConnectTimeout, SkipCheck];
+const HARMLESS: &[Setting] = &[Prefix, ConnectTimeout, SkipCheck, Credentials, PoolSize];
 
 /// Where the locks are.
 pub(super) enum Source {
@@ -55,11 +55,12 @@ fn open_url(url: &str, settings: &Settings) -> Opened {
 }
 
 fn open_redis(source: &redis::Source, settings: &Settings) -> Opened {
-    settings.check("Redis", &[Prefix, ConnectTimeout, Tls, ReplicaAcks, SkipCheck], &[])?;
+    settings.check("Redis", &[Prefix, ConnectTimeout, Tls, Credentials, ReplicaAcks, SkipCheck], &[PoolSize])?;
     let settings = redis::Settings {
         prefix: settings.prefix.clone(),
         connect_timeout: settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
         certificates: settings.certificates.clone(),
+        credentials: settings.credentials.clone(),
         replica_acks: settings.replica_acks,
         skipped_checks: settings.skipped_checks.clone(),
     };
@@ -70,9 +71,18 @@ fn open_redis(source: &redis::Source, settings: &Settings) -> Opened {
 fn open_postgres(url: &str, settings: &Settings) -> Opened {
     use crate::stores::postgres;
 
-    settings.check("PostgreSQL", &[Setting::Schema, ConnectTimeout, Tls], &[])?;
+    settings.check("PostgreSQL", &[Setting::Schema, ConnectTimeout, Tls, Credentials, PoolSize], &[])?;
     let (schema, certificates) = (settings.schema.as_deref(), &settings.certificates);
-    postgres::open(url, &postgres::Settings { schema, connect_timeout: settings.connect_timeout, certificates })
+    postgres::open(
+        url,
+        &postgres::Settings {
+            schema,
+            connect_timeout: settings.connect_timeout,
+            certificates,
+            credentials: settings.credentials.clone(),
+            pool_size: settings.pool_size,
+        },
+    )
 }
 
 #[cfg(not(feature = "postgres"))]

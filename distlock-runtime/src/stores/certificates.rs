@@ -28,6 +28,17 @@ impl Certificates {
     }
 }
 
+/// Explains an error of rustls about a certificate that OpenSSL accepts.
+pub(super) fn hint(error: &str) -> &'static str {
+    if error.contains("UnsupportedCertVersion") {
+        "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"
+    } else if error.contains("CaUsedAsEndEntity") {
+        "; the server uses the certificate of an authority as its own: issue one with `basicConstraints=CA:FALSE`"
+    } else {
+        ""
+    }
+}
+
 #[cfg(feature = "tls")]
 mod check {
     use rustls::RootCertStore;

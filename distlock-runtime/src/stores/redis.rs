@@ -28,7 +28,7 @@ use self::urls::redlock as several;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
-use crate::stores::certificates::Certificates;
+use crate::stores::{Certificates, CredentialsProvider};
 
 /// Where Redis is.
 pub(crate) enum Source {
@@ -45,6 +45,7 @@ pub(crate) struct Settings {
     pub(crate) prefix: String,
     pub(crate) connect_timeout: Duration,
     pub(crate) certificates: Certificates,
+    pub(crate) credentials: CredentialsProvider,
     /// How many replicas must confirm a lock.
     pub(crate) replica_acks: u32,
     pub(crate) skipped_checks: Vec<ServerCheck>,
@@ -80,6 +81,7 @@ impl Settings {
         Setup {
             prefix: self.prefix.clone(),
             connect_timeout: self.connect_timeout,
+            credentials: self.credentials.clone(),
             replica_acks: self.replica_acks,
             checks: Checks::new(self.skipped_checks.clone()),
             identity: Arc::new(Identity::new()),

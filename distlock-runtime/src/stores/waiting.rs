@@ -1,11 +1,16 @@
 //! Waiting for a lock in its queue.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 
+use super::heartbeats::{FEW, Heartbeats, SendHeartbeats};
+use super::pace::{Pace, UNHURRIED};
 use super::wakeups::Wakeups;
-use crate::store::{Acquired, Grant, OnWaitEvent, Refusal, StoreError, WaitEvent};
+use crate::clock::Time;
+use crate::gauge::Gauge;
+use crate::store::{Acquired, Grant, Lock, OnWaitEvent, Refusal, StoreError, WaitEvent};
 
 /// What a server answers.
 #[derive(Debug)]
@@ -13,8 +18,8 @@ pub(super) enum Reply {
     Granted(Grant),
     Refused {
         refusal: Refusal,
-        /// Whether the caller is the first in the queue.
-        is_first: bool,
+        /// How many waiters are before the caller, if the server says so.
+        ahead: Option<u32>,
     },
     /// The saved result of an idempotent call.
     Done(String),
@@ -30,48 +35,64 @@ impl From<Reply> for Acquired {
     }
 }
 
-/// How often a waiting caller gives a sign of life. So it also finds out about a message that it has missed. Others pass a caller that has
-/// been silent for three times as long.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
+/// The position that is assumed where the server names none.
+const FAR_BACK: u32 = 8;
 
-/// How often the first caller asks if the server can't notify it of a release.
-const WITHOUT_MESSAGES: Duration = Duration::from_millis(50);
+/// The pause after a transient error, in milliseconds.
+const AFTER_ERROR: std::ops::Range<u64> = 50..150;
 
-/// The pause after an error that passes.
-const AFTER_ERROR: Duration = Duration::from_millis(50);
+/// The callers that wait in a store's queues.
+#[derive(Default)]
+pub(super) struct Waiters {
+    pub(super) wakeups: Arc<Wakeups>,
+    heartbeats: Heartbeats,
+    /// Those whose pause is too short for a batch.
+    hurried: Gauge,
+}
 
-/// Asks for a lock until it is granted, or has a saved result.
-pub(super) async fn ask_until_granted<F: Future<Output = Result<Reply, StoreError>>>(
-    ask: impl Fn() -> F,
-    wakeups: &Wakeups,
-    token: &str,
-    report: OnWaitEvent<'_>,
-) -> Result<Acquired, StoreError> {
-    let wakeup = wakeups.register(token);
-    loop {
-        report(WaitEvent::Asking);
-        let spread = SIGN_OF_LIFE.mul_f64(fastrand::f64() / 10.0);
-        let pause = match ask().await {
-            Ok(Reply::Granted(grant)) => return Ok(Acquired::Granted(grant)),
-            Ok(Reply::Done(result)) => return Ok(Acquired::Done(result)),
-            Ok(Reply::Refused { refusal, is_first }) => {
-                report(WaitEvent::Refused(&refusal));
-                if is_first {
-                    // Nobody but the first caller looks for the end of the holder's lease.
-                    let longest = if wakeups.may_come() { SIGN_OF_LIFE } else { WITHOUT_MESSAGES };
-                    longest.min(refusal.remaining.saturating_add(Duration::from_millis(1)))
-                } else {
-                    SIGN_OF_LIFE.saturating_sub(spread)
+impl Waiters {
+    /// Asks for a lock until it is granted, or has a saved result.
+    pub(super) async fn ask_until_granted<F: Future<Output = Result<Reply, StoreError>>>(
+        &self,
+        lock: &Lock<'_>,
+        ask: impl Fn() -> F,
+        report: OnWaitEvent<'_>,
+    ) -> Result<Acquired, StoreError> {
+        let wakeup = self.wakeups.register(lock.token);
+        let (mut seen, mut moved) = (None, Time::now());
+        loop {
+            report(WaitEvent::Asking);
+            // In a box, the request takes no memory while the waiter is idle.
+            let reply = Box::pin(ask()).await;
+            let (refusal, ahead) = match reply {
+                Ok(Reply::Refused { refusal, ahead }) => (refusal, ahead.unwrap_or(FAR_BACK)),
+                Err(error) if error.is_transient() && !error.is_unsettled() => {
+                    report(WaitEvent::Failed(&error));
+                    let _ = timeout(Duration::from_millis(fastrand::u64(AFTER_ERROR)), wakeup.woken()).await;
+                    continue;
                 }
+                last => return last.map(Acquired::from),
+            };
+            report(WaitEvent::Refused(&refusal));
+            self.wakeups.need();
+            if seen.replace((ahead, refusal.holder)) != seen {
+                moved = Time::now();
             }
-            Err(error) if !error.is_transient() || error.is_unsettled() => return Err(error),
-            Err(error) => {
-                report(WaitEvent::Failed(&error));
-                AFTER_ERROR + spread
+            let pace = Pace { ahead, moved };
+            let pause = pace.pause(self.wakeups.may_come(), Time::now()).mul_f64(1.0 - fastrand::f64() / 10.0);
+            let pause = pace.before_expiry(pause, refusal.remaining);
+            let hurried = (pause < UNHURRIED / 2 && self.hurried.get() < FEW).then(|| self.hurried.count());
+            if hurried.is_none() && self.wakeups.len() > FEW && self.heartbeats.are_sent() {
+                self.heartbeats.keep(lock, pace, pause, &wakeup, report).await;
+            } else {
+                // Whether a message came or the time is over, the next step is the same.
+                let _ = timeout(pause, wakeup.woken()).await;
             }
-        };
-        wakeups.need();
-        // Whether a message came or the time is over, the next step is the same.
-        let _ = timeout(pause, wakeup.woken()).await;
+        }
+    }
+
+    /// Runs in the store's background.
+    pub(super) async fn send_heartbeats(&self, store: &impl SendHeartbeats) {
+        self.heartbeats.run(store, &self.wakeups).await;
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
+use super::heartbeats::FEW;
 use crate::store::StoreError;
 
 /// The pause after a subscription has failed.
@@ -69,13 +70,18 @@ impl Wakeups {
     }
 
     pub(super) fn may_come(&self) -> bool {
-        !self.never_come.load(Ordering::Relaxed)
+        !self.never_come.load(Ordering::Relaxed) && !self.failed.load(Ordering::Relaxed)
     }
 
-    /// A subscription begins. Callers may have missed a message before it.
+    /// How many callers wait.
+    pub(super) fn len(&self) -> usize {
+        self.by_token().len()
+    }
+
+    /// A subscription begins. Callers may have missed a message before it. If they are many, their next heartbeat finds that out.
     pub(super) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
-        self.by_token().values().for_each(|notify| notify.notify_one());
+        self.by_token().values().take(FEW).for_each(|notify| notify.notify_one());
     }
 
     /// Wakes the caller that a lock was handed over to.

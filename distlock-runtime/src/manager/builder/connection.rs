@@ -1,9 +1,11 @@
 //! The builder's settings for its store.
 
+use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockManagerBuilder;
-use crate::stores::ServerCheck;
+use crate::stores::{Credentials, CredentialsProvider, ServerCheck};
 #[cfg(doc)]
 use crate::{LockError, LockManager};
 
@@ -26,6 +28,46 @@ impl LockManagerBuilder {
     /// Sets how long to wait for a connection. Default: the `connect_timeout` of a PostgreSQL URL, or 2 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.connect_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 10. Range: 1 to 1,000. Needs the Cargo feature
+    /// `postgres`.
+    ///
+    /// Renewals and other background work use up to half as many again, but at least two, and notifications use one. Idle connections are
+    /// closed. If the server refuses a further connection, requests queue for the open ones.
+    #[cfg(feature = "postgres")]
+    pub fn pool_size(mut self, connections: usize) -> Self {
+        self.settings.pool_size = Some(connections);
+        self
+    }
+
+    /// Asks `callback` for the login before each new connection, for passwords that rotate: AWS IAM, Microsoft Entra, Vault. Open
+    /// connections stay. Sentinels keep the login of the URL.
+    ///
+    /// The callback also runs on the watchdog's runtime, so it must not block its thread. It has three quarters of the
+    /// [connect timeout](Self::connect_timeout). During an outage it runs several times a second, so cache what is costly. Its error
+    /// counts as an outage of the store, and its text appears in the log.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use distlock::{Credentials, LockManager};
+    ///
+    /// # async fn access_token() -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn connect() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::builder()
+    ///     .url("rediss://locks@redis.internal")
+    ///     .credentials(|| async { Ok(Credentials::password(access_token().await?)) })
+    ///     .build()
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn credentials<F>(mut self, callback: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + 'static,
+    {
+        self.settings.credentials = CredentialsProvider(Some(Arc::new(move || Box::pin(callback()))));
         self
     }
 

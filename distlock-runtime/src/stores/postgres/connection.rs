@@ -14,16 +14,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::OnceCell;
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, Statement};
 
+use super::backend_pid;
 use super::errors::{explain, explain_connect};
 use super::queries::{COUNT, Query};
 use super::target::{Host, Target};
 use crate::store::StoreError;
+use crate::stores::Credentials;
 use crate::stores::wakeups::Wakeups;
 
 /// How long to wait for a host before the next one is tried, too.
@@ -52,15 +54,20 @@ pub(super) struct Connection {
 impl Target {
     /// Opens a connection. It wakes those callers that a notification names.
     pub(super) async fn connect(&self, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
-        let attempts = in_turn(self.hosts.iter().collect(), |host| self.connect_to(host, wakeups));
+        let (begin, mut config) = (Instant::now(), self.config.clone());
+        if let Some(Credentials { user, password }) = self.credentials.fetch(self.connect_timeout).await? {
+            user.map(|user| config.user(user));
+            config.password(password);
+        }
+        let attempts = in_turn(self.hosts.iter().collect(), |host| self.connect_to(&config, host, wakeups));
         let late = || {
             let (address, time) = (self.address(), self.connect_timeout);
             StoreError::transient(format!("{address} could not be connected to within {time:?}"))
         };
-        timeout(self.connect_timeout, attempts).await.unwrap_or_else(|_| Err(late()))
+        timeout_at(begin + self.connect_timeout, attempts).await.unwrap_or_else(|_| Err(late()))
     }
 
-    async fn connect_to(&self, host: &Host, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
+    async fn connect_to(&self, config: &Config, host: &Host, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
         let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
         #[cfg(unix)]
         if host.address.starts_with('/') {
@@ -68,9 +75,9 @@ impl Target {
                 .await
                 .map_err(failed)?;
             // As for libpq, `sslmode` doesn't apply to a Unix socket.
-            let mut config = self.config.clone();
+            let mut config = config.clone();
             config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
-            return self.log_in(stream, &config, host, None, wakeups).await;
+            return self.log_in(stream, &config, host, wakeups).await;
         }
         let resolved: Vec<SocketAddr> =
             lookup_host((host.address.as_str(), host.port)).await.map_err(failed)?.collect();
@@ -79,8 +86,7 @@ impl Target {
             let _ = stream.set_nodelay(true);
             let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(15));
             let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_interval(Duration::from_secs(5)));
-            let own = stream.local_addr().ok();
-            self.log_in(stream, &self.config, host, own, wakeups).await
+            self.log_in(stream, config, host, wakeups).await
         })
         .await
     }
@@ -90,7 +96,6 @@ impl Target {
         stream: S,
         config: &Config,
         host: &Host,
-        own: Option<SocketAddr>,
         wakeups: &Arc<Wakeups>,
     ) -> Result<Connection, StoreError> {
         let address = host.label.as_str();
@@ -100,11 +105,11 @@ impl Target {
             .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
         let (client, mut connection) =
             config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, address))?;
-        let wakeups = wakeups.clone();
+        let notified = wakeups.clone();
         let driver = tokio::spawn(poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
                 if let AsyncMessage::Notification(notification) = message {
-                    wakeups.wake(notification.payload());
+                    notified.wake(notification.payload());
                 }
             }
             Poll::Ready(())
@@ -119,8 +124,10 @@ impl Target {
             timeouts: self.timeouts.clone(),
             survived: self.timeouts.load(Ordering::Relaxed).into(),
         };
-        if connection.check_server(own).await? {
+        if connection.check_server().await? {
             connection.prepared = Some(Default::default());
+        } else {
+            wakeups.never_come();
         }
         Ok(connection)
     }
@@ -159,21 +166,18 @@ async fn in_turn<I, T, F: Future<Output = Result<T, StoreError>>>(
 }
 
 impl Connection {
-    /// Makes sure that the server can keep locks. Returns whether we talk to the server itself: then it sees us under our `own` address.
-    async fn check_server(&self, own: Option<SocketAddr>) -> Result<bool, StoreError> {
-        const LOOK: &str = "SELECT host(inet_client_addr()), inet_client_port(), current_setting('transaction_read_only')::bool, \
+    /// Makes sure that the server can keep locks. Returns whether we talk to the server itself, and not to a pooler.
+    async fn check_server(&self) -> Result<bool, StoreError> {
+        const LOOK: &str = "SELECT pg_backend_pid(), current_setting('transaction_read_only')::bool, \
                             current_setting('default_transaction_isolation'), current_setting('server_encoding')";
         let address = &self.address;
         let explained = |error| explain(error, address).nothing_done();
         let row = self.client.query_typed_one(LOOK, &[]).await.map_err(explained)?;
-        let (seen, port): (Option<String>, Option<i32>) = (row.get(0), row.get(1));
-        let is_direct = own.is_some_and(|own| {
-            seen.as_deref() == Some(own.ip().to_canonical().to_string().as_str()) && port == Some(own.port().into())
-        });
-        if row.get(2) {
+        let is_direct = backend_pid::at_login(&self.client) == Some(row.get(0));
+        if row.get(1) {
             return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
         }
-        if row.get::<_, &str>(4) != "UTF8" {
+        if row.get::<_, &str>(3) != "UTF8" {
             return Err(StoreError::permanent(format!("the database at {address} doesn't have the encoding UTF8")));
         }
         if is_direct {
@@ -183,7 +187,7 @@ impl Connection {
                 .map_err(explained)?;
             return Ok(true);
         }
-        match row.get(3) {
+        match row.get(2) {
             "read committed" => Ok(false),
             isolation => Err(StoreError::permanent(format!(
                 "{address} has the `default_transaction_isolation` {isolation}, and distlock needs `read committed`; set it for \
@@ -195,6 +199,10 @@ impl Connection {
     /// Whether this is a connection to the server itself, and to no pooler.
     pub(super) fn is_direct(&self) -> bool {
         self.prepared.is_some()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.client.is_closed()
     }
 
     /// Starts a ping if another connection has timed out since this one's last answer.
@@ -228,7 +236,7 @@ impl Connection {
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         let rows = async {
-            let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(query.number)) else {
+            let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(query.number?)) else {
                 let typed: Vec<_> = values.iter().copied().zip(query.types.iter().cloned()).collect();
                 return self.client.query_typed(&query.text, &typed).await;
             };
@@ -236,13 +244,6 @@ impl Connection {
             self.client.query(statement.get_or_try_init(prepare).await?, values).await
         };
         self.answer(rows, time).await
-    }
-
-    /// Returns the comment on a table, if there is one.
-    pub(super) async fn comment(&self, table: &str, time: Duration) -> Result<Option<String>, StoreError> {
-        let values: [(&(dyn ToSql + Sync), Type); 1] = [(&table, Type::TEXT)];
-        let row = self.client.query_typed_one("SELECT obj_description(to_regclass($1), 'pg_class')", &values);
-        self.answer(row, time).await.map(|row| row.get(0))
     }
 
     /// Runs SQL without parameters.

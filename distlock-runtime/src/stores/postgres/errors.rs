@@ -6,6 +6,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, SqlState};
 
 use crate::store::StoreError;
+use crate::stores::certificates;
 
 /// Explains the error of a request that was sent.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
@@ -25,12 +26,24 @@ pub(super) fn explain_connect(error: Error, address: &str) -> StoreError {
     let cause = error.source().map(ToString::to_string);
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
-            let text = format!("{address} could not be connected to ({error}: {cause})");
+            let text = format!("{address} could not be connected to ({error}: {cause}){}", certificates::hint(&cause));
             let needs_fix = cause.contains("certificate") || cause.contains("password") || cause.contains("TLS");
             if needs_fix { StoreError::permanent(text) } else { StoreError::transient(text) }.with_source(error)
         }
         _ => explain(error, address).nothing_done(),
     }
+}
+
+const LOWER_POOL_SIZE: &str = "lower `pool_size`, or raise the server's connection limit";
+
+/// Goes by the text, because the errors of several hosts are joined.
+pub(super) fn is_connection_limit(error: &StoreError) -> bool {
+    error.to_string().contains(LOWER_POOL_SIZE)
+}
+
+/// What the server itself has said.
+pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
+    error.source()?.downcast_ref::<Error>()?.as_db_error()
 }
 
 fn answered(answer: &DbError, address: &str) -> StoreError {
@@ -40,13 +53,17 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         &SqlState::UNDEFINED_TABLE
         | &SqlState::UNDEFINED_FUNCTION
         | &SqlState::UNDEFINED_COLUMN
+        | &SqlState::INVALID_COLUMN_REFERENCE
         | &SqlState::INVALID_SCHEMA_NAME => StoreError::permanent(format!(
             "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, or run the SQL of \
              `distlock::postgres::migration` ({message})"
         )),
+        &SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
+            StoreError::permanent(format!("{text}; our user must own the table, or have a policy for all rows"))
+        }
         &SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
             "{address} refused our user, who lacks a right: {message}; it needs USAGE on the schema, and SELECT, INSERT, \
-             UPDATE and DELETE on the tables of distlock"
+             UPDATE and DELETE on the tables of distlock, EXECUTE on its functions, and CONNECT on the database"
         )),
         &SqlState::READ_ONLY_SQL_TRANSACTION => {
             StoreError::transient(format!("{address} takes no writes, as a standby does: {message}"))
@@ -54,6 +71,9 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         &SqlState::CHARACTER_NOT_IN_REPERTOIRE => StoreError::permanent(format!(
             "{address} can't keep this text, which has a character with the number 0: {message}"
         )),
+        _ if code == &SqlState::TOO_MANY_CONNECTIONS || message.contains("no more connections allowed") => {
+            StoreError::transient(format!("{text}; {LOWER_POOL_SIZE}"))
+        }
         // The server ends our connection. It may have done so after the request.
         &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
         // pgbouncer has one code for all its errors.

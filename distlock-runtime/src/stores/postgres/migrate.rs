@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use super::pools::Pools;
+use tokio_postgres::error::SqlState;
+
+use super::catalog::{BEYOND_REPAIR, Catalog, Functions};
+use super::errors::db_error;
+use super::pools::{Pools, Purpose};
+use super::queries::{in_schema, quoted};
 use crate::store::StoreError;
 
 const SCHEMA: &str = include_str!("schema.sql");
@@ -12,6 +17,11 @@ const VERSION: u32 = 1;
 
 /// For how long a migration may wait for others.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The application's timeouts don't apply. While a repair waits for a table, renewals queue behind it, so it soon gives up.
+const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
+                     SET LOCAL idle_in_transaction_session_timeout = '30s'; \
+                     SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
 
 /// Returns the SQL that creates the tables and functions of distlock in a schema, for those who keep migrations of their own.
 ///
@@ -27,27 +37,56 @@ pub fn migration(schema: &str) -> String {
 END $$;\n\n"
     );
     let create = if schema == "public" { String::new() } else { create };
-    let tables = SCHEMA.replace("public.distlock_", &format!("{name}.distlock_"));
+    let tables = in_schema(SCHEMA, schema);
     format!("{create}{tables}\nCOMMENT ON TABLE {name}.distlock_locks IS 'distlock {VERSION}';\n")
 }
 
-/// Creates what is missing, or replaces functions of another version.
+/// Creates what is missing, and replaces functions that differ. If nothing does, this needs no privileges.
 pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreError> {
-    let connection = pools.get().await?;
-    let table = format!("{}.distlock_locks", quoted(schema, '"'));
-    let comment = connection.comment(&table, TIMEOUT).await?;
-    let known = comment.and_then(|comment| comment.strip_prefix("distlock ")?.parse::<u32>().ok());
-    // While processes are updated, an old one must not put its functions back.
-    if known >= Some(VERSION) {
-        return Ok(());
-    }
-    // Several processes may start at the same time.
-    let alone = "SELECT pg_advisory_xact_lock(hashtext('distlock'))";
-    connection.run(&format!("BEGIN; {alone}; {} COMMIT", migration(schema)), TIMEOUT).await
+    let cannot_replace =
+        |error: &StoreError| db_error(error).is_some_and(|said| said.code() == &SqlState::INVALID_FUNCTION_DEFINITION);
+    let migrated = match attempt(pools, schema, Functions::Replace).await {
+        Err(error) if cannot_replace(&error) => attempt(pools, schema, Functions::Recreate).await,
+        Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
+        migrated => migrated,
+    };
+    migrated.map_err(explain)
 }
 
-fn quoted(text: &str, quote: char) -> String {
-    format!("{quote}{}{quote}", text.replace(quote, &format!("{quote}{quote}")))
+async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<(), StoreError> {
+    let mut connection = pools.get(Purpose::Other).await?;
+    let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
+    if catalog.repairs(SCHEMA, VERSION, functions)?.is_empty() {
+        return Ok(());
+    }
+    // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.
+    connection.is_reusable = false;
+    connection.run(BEGIN, TIMEOUT).await?;
+    let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
+    let create = if catalog.has_schema() { String::new() } else { format!("CREATE SCHEMA {};", quoted(schema, '"')) };
+    let repairs = in_schema(&catalog.repairs(SCHEMA, VERSION, functions)?.join(";\n"), schema);
+    connection.run(&format!("{create} {repairs}; COMMIT"), TIMEOUT).await?;
+    connection.is_reusable = true;
+    Ok(())
+}
+
+/// The usual advice is for calls, and would mislead here.
+fn explain(error: StoreError) -> StoreError {
+    let Some(said) = db_error(&error) else { return error };
+    let message = said.message();
+    match *said.code() {
+        SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
+            "{message}; `migrate` needs CREATE on the schema (on the database for a new schema), and must own distlock's tables and \
+             functions; grant that, choose another schema with `.schema()`, or have the owner run the SQL of `distlock::postgres::migration`"
+        )),
+        SqlState::LOCK_NOT_AVAILABLE => {
+            StoreError::transient(format!("{message}; an open transaction uses a table that needs repair; try again"))
+        }
+        SqlState::NOT_NULL_VIOLATION | SqlState::UNIQUE_VIOLATION | SqlState::WRONG_OBJECT_TYPE => {
+            StoreError::permanent(format!("{message}; {BEYOND_REPAIR}"))
+        }
+        _ => error,
+    }
 }
 
 #[cfg(test)]

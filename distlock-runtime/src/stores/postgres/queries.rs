@@ -2,15 +2,37 @@
 
 use tokio_postgres::types::Type;
 
-/// How many queries a connection prepares.
-pub(super) const COUNT: usize = 11;
+pub(super) const TEXT: Type = Type::TEXT;
+pub(super) const NUMBER: Type = Type::INT8;
+const TEXTS: Type = Type::TEXT_ARRAY;
+const NUMBERS: Type = Type::INT8_ARRAY;
+const FLAG: Type = Type::BOOL;
+const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
-/// A query, which a connection prepares when it first needs it.
+/// How many queries a connection prepares.
+pub(super) const COUNT: usize = 10;
+
 pub(super) struct Query {
-    /// Its place among all queries.
-    pub(super) number: usize,
+    /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
+    pub(super) number: Option<usize>,
     pub(super) text: String,
     pub(super) types: &'static [Type],
+}
+
+impl Query {
+    pub(super) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
+        let code: Vec<_> = sql.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect();
+        Query { number: None, text: in_schema(&code.join(" "), schema), types }
+    }
+}
+
+/// Moves the names in our SQL from `public` to a schema.
+pub(super) fn in_schema(sql: &str, schema: &str) -> String {
+    sql.replace("public.distlock_", &format!("{}.distlock_", quoted(schema, '"')))
+}
+
+pub(super) fn quoted(text: &str, quote: char) -> String {
+    format!("{quote}{}{quote}", text.replace(quote, &format!("{quote}{quote}")))
 }
 
 pub(super) struct Queries {
@@ -24,32 +46,20 @@ pub(super) struct Queries {
     pub(super) result: Query,
     pub(super) forget: Query,
     pub(super) notify: Query,
-    pub(super) clean: Query,
+    pub(super) poll: Query,
+    pub(super) heartbeat: Query,
 }
 
 impl Queries {
     pub(super) fn new(schema: &str) -> Queries {
-        const TEXT: Type = Type::TEXT;
-        const TEXTS: Type = Type::TEXT_ARRAY;
-        const NUMBER: Type = Type::INT8;
-        const NUMBERS: Type = Type::INT8_ARRAY;
-        const FLAG: Type = Type::BOOL;
-        let schema = format!("\"{}\"", schema.replace('"', "\"\""));
-        let mut count = 0;
-        let mut query = |text: &str, types| {
-            let (number, text) = (count, text.replace("public.", &format!("{schema}.")));
-            count += 1;
-            Query { number, text, types }
-        };
+        let mut numbers = 0..COUNT;
+        let mut query = |sql: &str, types| Query { number: numbers.next(), ..Query::new(sql, schema, types) };
         Queries {
             acquire: query(
                 "SELECT * FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],
             ),
-            ask: query(
-                "SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
-                &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER],
-            ),
+            ask: query("SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)", ASK),
             renew: query("SELECT public.distlock_renew($1, $2, $3, $4)", &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
                 "SELECT public.distlock_renew_saving($1, $2, $3, $4, $5, $6)",
@@ -72,7 +82,8 @@ impl Queries {
                 &[TEXT],
             ),
             notify: query("SELECT pg_notify('distlock', $1)", &[TEXT]),
-            clean: query("SELECT public.distlock_clean()", &[]),
+            poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
+            heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
         }
     }
 }
@@ -84,19 +95,9 @@ mod tests {
     #[test]
     fn a_connection_has_a_place_for_each_prepared_query() {
         let Queries {
-            acquire,
-            ask,
-            renew,
-            renew_saving,
-            release,
-            release_several,
-            fence,
-            result,
-            forget,
-            notify,
-            clean,
+            acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify, ..
         } = Queries::new("public");
-        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify, clean];
-        assert!(all.iter().map(|query| query.number).eq(0..COUNT));
+        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify];
+        assert!(all.iter().map(|query| query.number).eq((0..COUNT).map(Some)));
     }
 }

@@ -1,61 +1,62 @@
-use std::collections::HashSet;
-use std::convert::Infallible;
+mod held;
+
+use std::collections::HashMap;
 use std::fmt;
-use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
-use tokio::time::{sleep, timeout};
+use futures_util::future::join4;
+use tokio::sync::Notify;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
-use tracing::{debug, info};
 
 use super::answers::{Answered, column};
+use super::checks::Checks;
+use super::cleaning;
 use super::migrate::migrate;
-use super::pools::{Opener, Pools};
+use super::notifications::subscribe;
+use super::pools::{Pools, Purpose};
 use super::queries::{Queries, Query};
 use super::target::Target;
-use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Save, Shard, Store,
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Shard, Store,
     StoreError, Unsupported,
 };
+use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::notes::Notes;
-use crate::stores::waiting::{Reply, ask_until_granted};
-use crate::stores::wakeups::Wakeups;
+use crate::stores::waiting::{Reply, Waiters};
+use crate::{FencingToken, task};
 
 /// A waiting caller loses its place in the queue if it doesn't ask for this time. A caller that tries again after a pause reserves a lock
 /// for at most this time, and a quarter of a second for its request.
 const PATIENCE: Duration = Duration::from_secs(1);
-
-/// How often the subscription to notifications is tested.
-const TEST: Duration = Duration::from_secs(30);
-
-/// How long a notification may take.
-const LONGEST_WAY: Duration = Duration::from_secs(2);
-
-/// How often a store removes rows that nobody needs any more.
-const CLEANING: Duration = Duration::from_secs(600);
 
 /// Keeps locks in PostgreSQL.
 pub(super) struct PostgresStore {
     pools: Pools,
     queries: Queries,
     schema: Arc<str>,
-    wakeups: Arc<Wakeups>,
+    waiters: Waiters,
+    checks: Checks,
+    cleaning_is_due: Notify,
     /// The locks for which a request had no answer, so that it may still be on its way.
     in_doubt: Notes<()>,
 }
 
 impl PostgresStore {
-    pub(super) fn new(target: Target, schema: &str) -> PostgresStore {
-        let wakeups = Arc::<Wakeups>::default();
-        let opener = Opener { target: Arc::new(target), wakeups: wakeups.clone() };
-        let (schema, queries) = (schema.into(), Queries::new(schema));
-        PostgresStore { pools: Pools::new(opener), queries, schema, wakeups, in_doubt: Notes::new() }
+    pub(super) fn new(target: Target, schema: &str, pool_size: usize, checks: Checks) -> PostgresStore {
+        let waiters = Waiters::default();
+        PostgresStore {
+            pools: Pools::new(target, pool_size, waiters.wakeups.clone()),
+            queries: Queries::new(schema),
+            schema: schema.into(),
+            waiters,
+            checks,
+            cleaning_is_due: Notify::new(),
+            in_doubt: Notes::new(),
+        }
     }
 
     async fn query(
@@ -64,7 +65,7 @@ impl PostgresStore {
         values: &[&(dyn ToSql + Sync)],
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        self.query_for(&[], query, values, time).await
+        self.pools.query(Purpose::Other, query, values, time).await
     }
 
     /// Sends a query over any connection. If that turns out to be closed, the query is sent once more over a new one.
@@ -96,7 +97,7 @@ impl PostgresStore {
         values: &[&(dyn ToSql + Sync)],
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        self.pools.get().await?.ask(query, values, time).await
+        self.pools.get(Purpose::Other).await?.ask(query, values, time).await
     }
 
     async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
@@ -116,7 +117,7 @@ impl PostgresStore {
             // A late request of this call may have had the row just now.
             if lock.next_try == Some(Duration::ZERO) && !self.are_in_doubt(locks) {
                 let refusal = Refusal::by("another caller", Duration::ZERO);
-                return Ok(Reply::Refused { refusal, is_first: false });
+                return Ok(Reply::Refused { refusal, ahead: None });
             }
         }
         self.ask(locks, false).await
@@ -138,7 +139,9 @@ impl PostgresStore {
             &waits,
             &millis(patience),
         ];
-        let rows = self.query_for(locks, &self.queries.ask, &values, lock.timeout).await?;
+        let polls = waits && !self.waiters.wakeups.may_come();
+        let query = if polls { &self.queries.poll } else { &self.queries.ask };
+        let rows = self.query_for(locks, query, &values, lock.timeout).await?;
         let row = Answered(rows.first());
         if let Some(result) = row.get("result")? {
             return Ok(Reply::Done(result));
@@ -155,130 +158,40 @@ impl PostgresStore {
             remaining: Duration::from_millis(remaining.unsigned_abs()),
             unsettled: self.are_in_doubt(locks),
         };
-        Ok(Reply::Refused { refusal, is_first: row.get("is_first")?.unwrap_or_default() })
+        let ahead = match row.get("is_first")? {
+            Some(true) => Some(0),
+            _ if polls => row.get::<i64>("ahead")?.and_then(|ahead| ahead.max(1).try_into().ok()),
+            _ => None,
+        };
+        Ok(Reply::Refused { refusal, ahead })
     }
 
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
         !self.in_doubt.is_empty() && locks.iter().any(|lock| self.in_doubt.change(lock, |note| note.is_some()))
     }
 
-    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
-        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
-        if !plain.is_empty() {
-            let keys: Vec<&str> = plain.iter().map(|(_, lock)| lock.key).collect();
-            let tokens: Vec<&str> = plain.iter().map(|(_, lock)| lock.token).collect();
-            let ttls: Vec<i64> = plain.iter().map(|(_, lock)| millis(lock.ttl)).collect();
-            let shared = plain.iter().any(|(_, lock)| lock.mode.is_shared());
-            let values: [&(dyn ToSql + Sync); 4] = [&keys, &tokens, &ttls, &shared];
-            let time = plain.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
-            let renewed = within(time, self.query(&self.queries.renew, &values, time)).await;
-            let renewed = renewed.and_then(|rows| column::<i64>(&rows)).map(HashSet::<i64>::from_iter);
-            for (place, (index, _)) in (1..).zip(&plain) {
-                let is_held =
-                    |renewed: &HashSet<i64>| if renewed.contains(&place) { Renewed::Extended } else { Renewed::Lost };
-                answer(*index, renewed.as_ref().map(is_held).map_err(StoreError::copy));
-            }
-        }
-        for (index, lock) in saving {
-            let Some(Save { result, keep, late }) = lock.save else { continue };
-            let values: [&(dyn ToSql + Sync); 6] =
-                [&lock.key, &lock.token, &millis(lock.ttl), &result, &millis(keep), &late];
-            let saved = within(lock.timeout, self.query(&self.queries.renew_saving, &values, lock.timeout)).await;
-            let saved = saved.and_then(|rows| column::<bool>(&rows));
-            answer(index, saved.map(|saved| if saved.contains(&true) { Renewed::Extended } else { Renewed::Lost }));
-        }
-    }
-
-    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
-        // A result has to be on the disk before the call goes on. The release of other locks needn't wait for the disk.
-        let saved = join_all(saving.iter().map(|lock| self.release_together(from_ref(lock), answer)));
-        join(saved, self.release_together(&plain, answer)).await;
-    }
-
-    async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
-        if locks.is_empty() {
-            return;
-        }
-        let in_doubt: Vec<bool> = locks.iter().map(|(_, lock)| self.are_in_doubt(from_ref(lock))).collect();
-        let time = locks.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
-        let released = within(time, self.release_all(locks, &in_doubt, time)).await;
-        for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
-            let released = released.as_ref().map_err(StoreError::copy);
-            if released.is_ok() && was_in_doubt {
-                self.in_doubt.change(lock, |note| *note = None);
-            }
-            answer(*index, released.map(|held| Released { held: held.contains(&place), settled: true }));
-        }
-    }
-
-    /// Returns the places of those locks that were held.
-    async fn release_all(
-        &self,
-        locks: &[(usize, &Lock<'_>)],
-        in_doubt: &[bool],
-        time: Duration,
-    ) -> Result<Vec<usize>, StoreError> {
-        if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
-            let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
-            let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
-            let rows = self.query_once(&self.queries.release, &values, time).await?;
-            return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
-        }
-        let keys: Vec<&str> = locks.iter().map(|(_, lock)| lock.key).collect();
-        let tokens: Vec<&str> = locks.iter().map(|(_, lock)| lock.token).collect();
-        let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
-        let rows = self.query_once(&self.queries.release_several, &values, time).await?;
-        Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
-    }
-
-    /// Hears of notifications, until that fails. Returns why.
-    async fn subscribe(&self) -> StoreError {
-        match self.listen().await {
-            Ok(never) => match never {},
-            Err(error) => error,
-        }
-    }
-
-    /// A notification of our own shows that they arrive.
-    async fn listen(&self) -> Result<Infallible, StoreError> {
-        let Opener { target, wakeups } = self.pools.opener();
-        let connection = target.connect(wakeups).await?;
-        if !connection.is_direct() {
-            // A pooler would give the messages to other clients, who don't expect them.
-            self.wakeups.never_come();
-            info!(target: "distlock", "there may be a pooler before PostgreSQL, so waiting callers poll: slower, but still safe");
-            return pending().await;
-        }
-        connection.run("LISTEN distlock", target.connect_timeout).await?;
-        loop {
-            let token = crate::task::uuid().to_string();
-            let test = self.wakeups.register(&token);
-            self.query(&self.queries.notify, &[&token], LONGEST_WAY).await?;
-            if timeout(LONGEST_WAY, test.woken()).await.is_err() {
-                return Err(StoreError::unanswered("notifications don't arrive"));
-            }
-            self.wakeups.subscribed();
-            sleep(TEST).await;
-        }
-    }
-
-    async fn clean(&self) {
-        loop {
-            // All processes do this. They shouldn't all begin at the same time.
-            sleep(CLEANING.mul_f64(0.5 + fastrand::f64())).await;
-            let cleaned = self.query(&self.queries.clean, &[], Duration::from_secs(60)).await;
-            if let Err(error) = cleaned {
-                debug!(target: "distlock", %error, "can't remove rows that nobody needs");
-            }
-        }
+    async fn begin_upkeep(&self) {
+        self.checks.run(&self.pools, &self.schema).await;
+        self.cleaning_is_due.notify_one();
     }
 }
 
-/// Gives up after some time. If a new connection is needed, that takes a part of it.
-async fn within<T>(time: Duration, request: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
-    let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
-    timeout(time, request).await.unwrap_or_else(late)
+impl SendHeartbeats for PostgresStore {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+        let (keys, tokens): (Vec<_>, Vec<_>) = locks.iter().map(|lock| (lock.key, lock.token)).unzip();
+        let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
+        let time = locks.first().map_or(Duration::ZERO, |lock| lock.timeout);
+        let mut obstacles = HashMap::new();
+        for row in
+            self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &millis(PATIENCE + extra)], time).await?
+        {
+            let row = Answered(Some(&row));
+            let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
+            let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(holder, remaining));
+            obstacles.extend(row.get::<String>("token")?.zip(refusal));
+        }
+        Ok(tokens.iter().map(|token| obstacles.remove(*token)).collect())
+    }
 }
 
 /// A request for locks that may have no answer.
@@ -321,7 +234,7 @@ fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
 
 impl fmt::Debug for PostgresStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PostgreSQL at {}", self.pools.opener().target.address())
+        write!(f, "PostgreSQL at {}", self.pools.target.address())
     }
 }
 
@@ -340,19 +253,32 @@ impl Store for PostgresStore {
     }
 
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        Box::pin(migrate(&self.pools, &self.schema))
+        Box::pin(async {
+            migrate(&self.pools, &self.schema).await?;
+            self.begin_upkeep().await;
+            Ok(())
+        })
     }
 
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        Box::pin(async { self.pools.get().await.map(drop) })
+        Box::pin(async {
+            drop(self.pools.get(Purpose::Other).await?);
+            if task::is_watchdog() {
+                self.begin_upkeep().await;
+            }
+            Ok(())
+        })
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, 20))
+        // Each connection has its next request ready.
+        Some(Shard::new(0, 2 * self.pools.size))
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        Box::pin(async move { self.query(&self.queries.result, &[&""], lock.timeout).await.map(drop) })
+        Box::pin(async move {
+            self.pools.query(Purpose::Renewal, &self.queries.result, &[&""], lock.timeout).await.map(drop)
+        })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
@@ -361,7 +287,7 @@ impl Store for PostgresStore {
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         Some(Box::pin(async move {
-            ask_until_granted(|| self.ask(from_ref(&lock), true), &self.wakeups, lock.token, report).await
+            self.waiters.ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report).await
         }))
     }
 
@@ -395,7 +321,11 @@ impl Store for PostgresStore {
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
-        let subscription = self.wakeups.keep(|| self.subscribe());
-        Box::pin(join(subscription, self.clean()).map(|_| ()))
+        let wakeups = &self.waiters.wakeups;
+        let subscription = wakeups.keep(|| subscribe(&self.pools, &self.queries.notify, wakeups));
+        let cleaning = cleaning::run(&self.pools, &self.schema, &self.cleaning_is_due);
+        Box::pin(
+            join4(subscription, self.waiters.send_heartbeats(self), cleaning, self.pools.stay_connected()).map(drop),
+        )
     }
 }

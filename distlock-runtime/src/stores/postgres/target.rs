@@ -12,13 +12,14 @@ use super::Settings;
 use super::sslmode::Tls;
 use super::url::{Parameters, bad};
 use crate::LockError;
-use crate::stores::CONNECT_TIMEOUT;
 use crate::stores::url::ENCODE;
+use crate::stores::{CONNECT_TIMEOUT, CredentialsProvider};
 
 pub(super) struct Target {
     pub(super) hosts: Vec<Host>,
     /// The login.
     pub(super) config: Config,
+    pub(super) credentials: CredentialsProvider,
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
     /// How many requests have timed out, on all connections.
@@ -44,7 +45,14 @@ impl Target {
         let connect_timeout = settings.connect_timeout.or(of_url).unwrap_or(CONNECT_TIMEOUT);
         let (tls, mut config) = (Tls::new(parameters, settings.certificates)?, login(parameters)?);
         config.ssl_mode(tls.mode);
-        Ok(Target { hosts: hosts(parameters)?, config, tls, connect_timeout, timeouts: Arc::default() })
+        Ok(Target {
+            hosts: hosts(parameters)?,
+            config,
+            credentials: settings.credentials.clone(),
+            tls,
+            connect_timeout,
+            timeouts: Arc::default(),
+        })
     }
 
     /// The hosts, for messages.

@@ -6,3 +6,4 @@ pub(super) mod acquire;
 pub(super) mod renew;
 pub(super) mod native;
 pub(super) mod eval;
+mod heartbeats;

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::{Settings, Source, open};
 use crate::store::{Acquired, Grant, Lock, Released, Renewed, Store, StoreError};
-use crate::stores::Certificates;
+use crate::stores::{Certificates, CredentialsProvider};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -24,6 +24,7 @@ impl Default for Settings {
             prefix: "lock:".to_owned(),
             connect_timeout: Duration::from_secs(20),
             certificates: Certificates::default(),
+            credentials: CredentialsProvider::default(),
             replica_acks: 0,
             skipped_checks: Vec::new(),
         }

@@ -14,7 +14,13 @@ fn read(line: &str) -> Result<Target, String> {
     let (variables, url) = line.split_at(line.to_lowercase().find("postgres").unwrap());
     let variable =
         |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
-    let settings = Settings { schema: None, connect_timeout: None, certificates: &Certificates::default() };
+    let settings = Settings {
+        schema: None,
+        connect_timeout: None,
+        certificates: &Certificates::default(),
+        credentials: crate::stores::CredentialsProvider::default(),
+        pool_size: None,
+    };
     Parameters::read(url, variable)
         .and_then(|parameters| Target::new(&parameters, &settings))
         .map_err(|error| error.to_string())

@@ -45,7 +45,7 @@ impl Connection {
         match self.send(&set, lock.timeout).await {
             Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
             Ok(Answer::Nil) if lock.next_try == Some(Duration::ZERO) => {
-                Ok(Reply::Refused { refusal: Refusal::by("another caller", Duration::ZERO), is_first: false })
+                Ok(Reply::Refused { refusal: Refusal::by("another caller", Duration::ZERO), ahead: None })
             }
             // The future is in a box, so that only a refused request has to make room for it.
             Ok(Answer::Nil) => Box::pin(self.ask_who_holds(&name, lock)).await,
@@ -144,7 +144,7 @@ impl Connection {
             other => return Err(self.unexpected(other)),
         };
         let refusal = Refusal { index, holder: owner(holder), remaining, unsettled: false };
-        Ok(Reply::Refused { refusal, is_first })
+        Ok(Reply::Refused { refusal, ahead: is_first.then_some(0) })
     }
 }
 

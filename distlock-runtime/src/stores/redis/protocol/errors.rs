@@ -9,6 +9,7 @@ use redis::{Client, ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use super::scripts::Source;
 use crate::store::StoreError;
+use crate::stores::certificates;
 
 /// Explains the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
@@ -42,20 +43,30 @@ fn said(error: &RedisError) -> Option<&str> {
 /// Explains the error of a command, and names the right that our user lacks. We know it better than the server: the names of all keys and
 /// channels begin with `prefix`, and the script is ours.
 pub(crate) fn explain_with(error: RedisError, address: &str, prefix: &str, script: Option<&Source>) -> StoreError {
+    let is_unknown = ["command called from", "not allowed from script"].iter().any(|text| mentions(&error, text));
+    if let Some(command) = failed_command(&error, script).filter(|_| is_unknown) {
+        let text = format!(
+            "{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/reference/redis.md"
+        );
+        return StoreError::permanent(text).with_source(error);
+    }
     let Some(right) = missing_right(&error, prefix, script) else { return explain(error, address) };
     let detail = error.detail().unwrap_or_default();
     let text = format!("{address} refused our user, who lacks {right}: {detail}");
     StoreError::permanent(text).with_source(error)
 }
 
+/// The server names the line of the script. Before version 7.0 it doesn't.
+fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
+    let line = error.detail()?.split_once("@user_script:")?.1.split(|c: char| !c.is_ascii_digit()).next()?;
+    script?.command_of_line(line.parse().ok()?)
+}
+
 /// The right that our user lacks, as it is written in a rule. Nothing if the server itself names it.
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
     let detail = error.detail()?;
-    // The server names the line of the script. Before version 7.0 it doesn't.
-    let line = || detail.split_once("@user_script:")?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
     if detail.contains("can't run this command") {
-        let command = line().zip(script).and_then(|(line, script)| script.command_of_line(line));
-        return Some(command.map_or_else(
+        return Some(failed_command(error, script).map_or_else(
             || "one of the rights that waiting and fencing tokens need".to_owned(),
             |command| format!("the right `+{}`", command.to_ascii_lowercase()),
         ));
@@ -79,7 +90,7 @@ pub(crate) fn explain_connect(error: RedisError, address: &str) -> StoreError {
 pub(crate) enum Unreachable {
     Failed(RedisError),
     TimedOut(Duration),
-    /// Sentinels led to no primary.
+    /// Sentinels led to no primary, or the callback to no login.
     NotFound {
         text: String,
         permanent: bool,
@@ -152,7 +163,10 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
     if is_about_certificates(error) {
         let fix = "see `root_certificates` and `client_certificate` of the builder";
-        return format!("{address} can't be trusted, or does not trust us: {error}; {fix}");
+        return format!(
+            "{address} can't be trusted, or does not trust us: {error}{}; {fix}",
+            certificates::hint(&error.to_string())
+        );
     }
     if error.is_io_error() {
         return format!("the connection to {address} broke or could not be made ({error})");
@@ -240,6 +254,14 @@ pub(crate) fn with_hint_at_start(error: RedisError, client: &Client) -> RedisErr
 
 fn io_error(error: &RedisError) -> Option<&io::Error> {
     error.source()?.downcast_ref::<Arc<dyn Error + Send + Sync>>()?.downcast_ref()
+}
+
+/// Whether the keys of a command are on several shards.
+pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
+    let error = error.source().and_then(|source| source.downcast_ref::<RedisError>());
+    error.is_some_and(|error| {
+        error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
+    })
 }
 
 pub(crate) fn is_noscript(error: &RedisError) -> bool {

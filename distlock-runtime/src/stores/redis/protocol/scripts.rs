@@ -95,6 +95,7 @@ pub(crate) static KEEP: Script = Script {
 };
 pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquire_all.lua"));
 pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
+pub(crate) static HEARTBEAT: Source = Source::new(include_str!("scripts/heartbeat.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
 
 /// The script that extends a lock, or a share of it.
@@ -235,6 +236,21 @@ pub(crate) fn renew_all<'a>(eval: Eval<'_>, name: impl Fn(&'a str) -> Name<'a>, 
     locks.iter().fold(command, |command, lock| command.value(lock).number(millis(lock.ttl)))
 }
 
+/// Keeps the places of waiters by `HEARTBEAT`.
+pub(crate) fn heartbeat(
+    eval: Eval<'_>,
+    names: &[Name<'_>],
+    locks: &[Lock<'_>],
+    identity: &Identity,
+    extra: Duration,
+) -> Command {
+    let keys =
+        |command: Command, name| command.name(name, "").name(name, QUEUE).name(name, RESERVATION).name(name, RESULT);
+    let command = names.iter().fold(eval.begin(4 * names.len()), keys);
+    let command = command.arg(&identity.name).number(millis(SILENCE)).number(millis(extra.min(PATIENCE)));
+    locks.iter().fold(command, |command, lock| command.value(lock).mode(lock.mode).number(u64::from(lock.idempotent)))
+}
+
 /// Raises the last fencing tokens of locks by `RAISE`.
 pub(crate) fn raise(eval: Eval<'_>, names: &[Name<'_>], token: FencingToken) -> Command {
     let command = names.iter().fold(eval.begin(names.len()), |command, name| command.name(name, FENCE));
@@ -279,7 +295,7 @@ mod tests {
     #[test]
     fn scripts_are_whole() {
         let scripts = [&ACQUIRE, &SHARE, &WAIT, &RELEASE, &RENEW_SHARE, &FREE].map(|script| &script.source);
-        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &RAISE]) {
+        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &HEARTBEAT, &RAISE]) {
             assert!(!source.whole().0.contains("-- include"), "{}", source.whole().0);
         }
     }

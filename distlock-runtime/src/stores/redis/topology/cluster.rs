@@ -27,6 +27,7 @@ use super::store::Servers;
 use crate::FencingToken;
 use crate::key::encode_hash_tag;
 use crate::store::{Answer, Boxed, Lock, Released, Renewed, StoreError};
+use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::waiting::Reply;
@@ -44,7 +45,7 @@ impl fmt::Debug for Cluster {
 }
 
 /// The slot of a lock and of its helper keys. The text between the braces of their names decides on it, and that is the lock's key.
-fn slot(key: &str) -> u16 {
+pub(super) fn slot(key: &str) -> u16 {
     const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
     CRC.checksum(encode_hash_tag(key).as_bytes()) % SLOTS
 }
@@ -134,14 +135,19 @@ impl Cluster {
     }
 }
 
-impl Servers for Cluster {
-    fn slot(&self, key: &str) -> u16 {
-        slot(key)
-    }
-
+impl SendHeartbeats for Cluster {
     fn node(&self, key: &str) -> u64 {
         self.topology.known_owner(slot(key)).map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
     }
+
+    /// A waiter whose slot has moved asks by itself, and follows the redirect.
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+        self.redirects(locks, self.topology.connect_timeout()).await?.node().send(locks, extra).await
+    }
+}
+
+impl Servers for Cluster {
+    const HAS_SLOTS: bool = true;
 
     async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
         self.ask_owner(lock, |node, lock| Box::pin(node.ping(lock))).await
@@ -244,16 +250,13 @@ impl Servers for Cluster {
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
         let mut redirects = self.redirects(locks, self.topology.connect_timeout()).await?;
-        let raised = loop {
+        loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
-            match redirects.node().raise(&in_time, token).await {
+            match Servers::raise(redirects.node(), &in_time, token).await {
                 Err(error) if redirects.follow(&error).await => {}
-                answer => break redirects.end(answer)?,
+                answer => return redirects.end(answer),
             }
-        };
-        let address = redirects.node().address();
-        let apart = || format!("the clock of {address} is more than a day behind that of another node; set both right");
-        if raised { Ok(()) } else { Err(StoreError::transient(apart())) }
+        }
     }
 
     /// Subscribes at one node, because nodes pass messages on to each other. Another node takes its place when it has no slots any more or stops

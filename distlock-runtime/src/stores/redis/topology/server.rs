@@ -16,6 +16,7 @@ use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Answer, Lock, Released, Renewed, StoreError};
+use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
@@ -236,6 +237,12 @@ fn renewed(answer: i64) -> Renewed {
     if answer > 0 { Renewed::Extended } else { Renewed::Lost }
 }
 
+impl SendHeartbeats for Server {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+        self.connection(timeout_of(locks)).await?.heartbeats(locks, extra).await
+    }
+}
+
 impl Servers for Server {
     /// Connects and, the first time, checks the server.
     async fn connect(&self) -> Result<(), StoreError> {
@@ -305,6 +312,13 @@ impl Servers for Server {
             Err(error) if error.is_interrupted() => self.connection(self.connect_timeout).await?.ping(lock).await,
             answer => answer,
         }
+    }
+
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
+        let apart = || {
+            format!("the clock of {} is more than a day behind that of another node; set both right", self.address())
+        };
+        if Server::raise(self, locks, token).await? { Ok(()) } else { Err(StoreError::transient(apart())) }
     }
 
     async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {

@@ -1,42 +1,37 @@
 //! The store for all that has one copy of each lock: a single server, a service with sentinels, and a cluster.
 
 use std::fmt;
-use std::future::{pending, ready};
+use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 
+use super::cluster::slot;
 use super::part::Part;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Shard, Store, StoreError,
     Unsupported,
 };
+use crate::stores::heartbeats::SendHeartbeats;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
+use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::transport::connection::Connection;
-use crate::stores::waiting::Reply;
-use crate::stores::waiting::ask_until_granted;
+use crate::stores::waiting::{Reply, Waiters};
 use crate::stores::wakeups::Wakeups;
 
 /// A server answers this many pipelined acquisitions within some milliseconds.
 pub(super) const MAX_IN_FLIGHT: usize = 256;
 
 /// What a [`RedisStore`] asks: one server, or the nodes of a cluster.
-pub(crate) trait Servers: fmt::Debug + Send + Sync + 'static {
-    /// The slot of a lock. Only locks of one slot can be acquired in one step.
-    fn slot(&self, _key: &str) -> u16 {
-        0
-    }
-
-    /// Tells the node that has a key from the others.
-    fn node(&self, _key: &str) -> u64 {
-        0
-    }
+pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
+    /// Whether it is known from the start that only the locks of one slot can be acquired in one step.
+    const HAS_SLOTS: bool = false;
 
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<(), StoreError>> + Send;
 
@@ -62,10 +57,8 @@ pub(crate) trait Servers: fmt::Debug + Send + Sync + 'static {
 
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
-    /// Raises the last fencing tokens of locks that are in one slot. Nobody asks for this if there is only one.
-    fn raise(&self, _: &[Lock<'_>], _: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send {
-        ready(Ok(()))
-    }
+    /// Raises the last fencing tokens of locks that are in one slot.
+    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// Wakes callers for as long as the subscription lasts. Returns why it ended.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
@@ -81,7 +74,9 @@ pub(crate) struct RedisStore<S> {
     servers: S,
     identity: Arc<Identity>,
     in_doubt: InDoubt,
-    wakeups: Wakeups,
+    waiters: Waiters,
+    /// A single endpoint may have shards behind it. Its first `CROSSSLOT` error shows that.
+    has_slots: AtomicBool,
 }
 
 impl<S: Servers> fmt::Debug for RedisStore<S> {
@@ -92,14 +87,20 @@ impl<S: Servers> fmt::Debug for RedisStore<S> {
 
 impl<S: Servers> RedisStore<S> {
     pub(crate) fn new(servers: S, identity: Arc<Identity>) -> RedisStore<S> {
-        RedisStore { servers, identity, in_doubt: InDoubt::new(), wakeups: Wakeups::default() }
+        RedisStore {
+            servers,
+            identity,
+            in_doubt: InDoubt::new(),
+            waiters: Waiters::default(),
+            has_slots: S::HAS_SLOTS.into(),
+        }
     }
 
     async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
         let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
         let reply = match locks {
             [_] => self.ask(locks, ask).await?,
-            _ => Box::pin(self.acquire_by_slot(locks, ask)).await?,
+            _ => Box::pin(self.acquire_several(locks, ask)).await?,
         };
         Ok(match reply {
             Reply::Granted(grant) => Acquired::Granted(grant),
@@ -133,10 +134,20 @@ impl<S: Servers> RedisStore<S> {
         reply
     }
 
+    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
+            match self.ask(locks, ask).await {
+                Err(error) if is_cross_slot(&error) => self.has_slots.store(true, Ordering::Relaxed),
+                reply => return reply,
+            }
+        }
+        self.acquire_by_slot(locks, ask).await
+    }
+
     /// Acquires the locks of one slot after those of another. All callers take the slots in the same order. If one lock is refused, the
     /// locks before it are released.
     async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
-        let slots = Part::by(locks, |lock| self.servers.slot(lock.key));
+        let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
         for slot in &slots {
             let refused = match self.ask(&slot.locks, ask).await {
@@ -144,9 +155,9 @@ impl<S: Servers> RedisStore<S> {
                     grants.push(grant);
                     continue;
                 }
-                Ok(Reply::Refused { refusal, is_first }) => {
+                Ok(Reply::Refused { refusal, ahead }) => {
                     let index = slot.place(refusal.index);
-                    Ok(Reply::Refused { refusal: Refusal { index, ..refusal }, is_first })
+                    Ok(Reply::Refused { refusal: Refusal { index, ..refusal }, ahead })
                 }
                 Ok(Reply::Done(result)) => Ok(Reply::Done(result)),
                 Err(error) => {
@@ -241,7 +252,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
         Some(Box::pin(async move {
             let ask = || self.ask(from_ref(&lock), Ask::Wait);
-            ask_until_granted(ask, &self.wakeups, lock.token, report).await
+            self.waiters.ask_until_granted(&lock, ask, report).await
         }))
     }
 
@@ -266,7 +277,10 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn run_in_background(&self, _lost: Lost) -> Boxed<'_, ()> {
-        let subscription = self.wakeups.keep(|| self.servers.subscribe(&self.wakeups));
-        Box::pin(join(self.servers.run_in_background(), subscription).map(|_| ()))
+        let subscription = self.waiters.wakeups.keep(|| self.servers.subscribe(&self.waiters.wakeups));
+        Box::pin(
+            join3(self.servers.run_in_background(), subscription, self.waiters.send_heartbeats(&self.servers))
+                .map(|_| ()),
+        )
     }
 }

@@ -9,7 +9,7 @@ use redis::{Client, ConnectionInfo, ProtocolVersion, RedisError};
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::certificates::Certificates;
+use crate::stores::{Certificates, Credentials};
 
 impl Certificates {
     /// Makes a client whose connections send without delay and notice their end. The defaults of the `redis` crate leave Nagle's algorithm on,
@@ -61,6 +61,17 @@ pub(crate) fn settled(info: ConnectionInfo, has_protocol: bool) -> ConnectionInf
         settings = settings.set_protocol(ProtocolVersion::RESP3);
     }
     info.set_redis_settings(settings)
+}
+
+/// The same client with the login of the application's callback.
+pub(crate) fn with_login(client: &Client, login: Option<&Credentials>) -> Result<Client, RedisError> {
+    let Some(Credentials { user, password }) = login else { return Ok(client.clone()) };
+    let info = client.get_connection_info();
+    let mut settings = info.redis_settings().clone().set_password(password);
+    if let Some(user) = user {
+        settings = settings.set_username(user);
+    }
+    Client::open(info.clone().set_redis_settings(settings))
 }
 
 fn unusable(error: &RedisError) -> LockError {

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::checks::Checks;
+use super::client::with_login;
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
@@ -19,6 +20,7 @@ use crate::store::StoreError;
 use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::wakeups::Wakeups;
+use crate::stores::{Credentials, CredentialsProvider};
 
 /// What to connect to.
 #[derive(Clone)]
@@ -35,6 +37,7 @@ pub(crate) enum Target {
 pub(crate) struct Setup {
     pub(crate) prefix: String,
     pub(crate) connect_timeout: Duration,
+    pub(crate) credentials: CredentialsProvider,
     /// How many replicas must confirm a lock.
     pub(crate) replica_acks: u32,
     /// It is shared, so that nothing is logged twice.
@@ -48,6 +51,7 @@ pub(crate) struct Connector {
     target: Target,
     endpoint: Arc<Endpoint>,
     connect_timeout: Duration,
+    credentials: CredentialsProvider,
     /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     checks: Option<Arc<Checks>>,
 }
@@ -63,7 +67,13 @@ impl Connector {
         let (prefix, identity) = (setup.prefix.clone(), setup.identity.clone());
         let in_cluster = matches!(target, Target::Node(_));
         let endpoint = Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster });
-        Connector { target, endpoint, connect_timeout: setup.connect_timeout, checks: Some(setup.checks.clone()) }
+        Connector {
+            target,
+            endpoint,
+            connect_timeout: setup.connect_timeout,
+            credentials: setup.credentials.clone(),
+            checks: Some(setup.checks.clone()),
+        }
     }
 
     /// The same, for further connections to a server that is checked already.
@@ -79,7 +89,7 @@ impl Connector {
     pub(crate) async fn watch(self) {
         match self.target {
             Target::Server(_) | Target::Node(_) => pending().await,
-            Target::Service(service) => service.watch().await,
+            Target::Service(service) => service.watch(self.credentials).await,
         }
     }
 
@@ -92,11 +102,12 @@ impl Connector {
             tokio::time::sleep(self.pause()).await;
         }
         let deadline = Instant::now() + self.connect_timeout;
+        let login = self.login().await?;
         let stagger = self.connect_timeout / 8;
         let mut tries = JoinSet::new();
         loop {
-            let connector = self.clone();
-            tries.spawn(async move { connector.open(deadline).await });
+            let (connector, login) = (self.clone(), login.clone());
+            tries.spawn(async move { connector.open(deadline, login.as_ref()).await });
             match timeout_at(deadline.min(Instant::now() + stagger), tries.join_next()).await {
                 Ok(Some(Ok(Ok(connection)))) => {
                     if again {
@@ -157,15 +168,21 @@ impl Connector {
     }
 
     /// A client of the server, for a subscription.
-    async fn client(&self, deadline: Instant) -> Result<(Arc<Client>, Arc<Endpoint>), Unreachable> {
-        match &self.target {
-            Target::Server(client) | Target::Node(client) => Ok((client.clone(), self.endpoint.clone())),
+    async fn client(&self, deadline: Instant) -> Result<(Client, Arc<Endpoint>), Unreachable> {
+        let login = self.login().await?;
+        let (client, endpoint) = match &self.target {
+            Target::Server(client) | Target::Node(client) => (Client::clone(client), self.endpoint.clone()),
             Target::Service(service) => {
-                let primary = service.find(self.before(deadline)).await?.primary;
-                let client = primary.client().map_err(Unreachable::Failed)?;
-                Ok((Arc::new(client), self.endpoint_of(primary)))
+                let primary = service.find(self.before(deadline), login.as_ref()).await?.primary;
+                (primary.client().map_err(Unreachable::Failed)?, self.endpoint_of(primary))
             }
-        }
+        };
+        Ok((with_login(&client, login.as_ref()).map_err(Unreachable::Failed)?, endpoint))
+    }
+
+    async fn login(&self) -> Result<Option<Credentials>, Unreachable> {
+        let failed = |error: StoreError| Unreachable::NotFound { text: error.to_string(), permanent: false };
+        self.credentials.fetch(self.connect_timeout).await.map_err(failed)
     }
 
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
@@ -184,13 +201,13 @@ impl Connector {
         Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout / 8)
     }
 
-    async fn open(&self, deadline: Instant) -> Outcome {
+    async fn open(&self, deadline: Instant, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => {
-                (open(client).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
+                (open(client, login).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
             }
             Target::Service(service) => {
-                let found = service.find(self.before(deadline)).await?;
+                let found = service.find(self.before(deadline), login).await?;
                 (found.link, self.endpoint_of(found.primary))
             }
         };

@@ -14,8 +14,10 @@ use redis::{AsyncConnectionConfig, Client, ConnectionAddr, PushInfo, PushKind, R
 use tokio::net::UnixStream;
 use tokio::net::{TcpStream, lookup_host};
 
+use super::client::with_login;
 use super::login::log_in;
 use super::socket::Socket;
+use crate::stores::Credentials;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::with_hint_at_start;
@@ -37,7 +39,8 @@ enum Transport {
 }
 
 /// Opens a connection. The caller sets the time limit.
-pub(crate) async fn open(client: &Client) -> Result<Link, RedisError> {
+pub(crate) async fn open(client: &Client, login: Option<&Credentials>) -> Result<Link, RedisError> {
+    let client = &with_login(client, login)?;
     let broken = Arc::new(AtomicBool::new(false));
     let transport = connect(client, &broken).await.map_err(|error| with_hint_at_start(error, client))?;
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use self::election::{Failure, Predecessor, PrimaryElection, Vote};
 use super::link::{Link, open};
 use crate::clock::Time;
+use crate::stores::Credentials;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::protocol::errors::Unreachable;
 
@@ -77,7 +78,11 @@ impl Service {
 
     /// Asks all sentinels at once, and connects to each server that one of them names. The primary is the server that says so itself, and
     /// that the latest failover has promoted.
-    pub(crate) async fn find(self: &Arc<Self>, deadline: Instant) -> Result<Found, Unreachable> {
+    pub(crate) async fn find(
+        self: &Arc<Self>,
+        deadline: Instant,
+        login: Option<&Credentials>,
+    ) -> Result<Found, Unreachable> {
         let begin = Time::now();
         let (mut election, mut questions) = (PrimaryElection::new(self.sentinels.len()), JoinSet::new());
         for sentinel in 0..self.sentinels.len() {
@@ -96,9 +101,10 @@ impl Service {
             match timeout_at(until, questions.join_next()).await {
                 Ok(Some(Ok(Answer::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
-                        let service = self.clone();
-                        questions
-                            .spawn(async move { Answer::Server(address.clone(), service.connect(&address).await) });
+                        let (service, login) = (self.clone(), login.cloned());
+                        questions.spawn(async move {
+                            Answer::Server(address.clone(), service.connect(&address, login.as_ref()).await)
+                        });
                     }
                 }
                 Ok(Some(Ok(Answer::Server(address, outcome)))) => election.met(&address, outcome),
@@ -120,9 +126,9 @@ impl Service {
     }
 
     /// Connects to a server, and checks that it calls itself a primary.
-    async fn connect(&self, address: &Address) -> Result<Link, Failure> {
+    async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, Failure> {
         let text = address.to_string();
-        let link = async { open(&address.client(&self.primary)?).await };
+        let link = async { open(&address.client(&self.primary)?, login).await };
         let link = link.await.map_err(|error| ask::failure(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)

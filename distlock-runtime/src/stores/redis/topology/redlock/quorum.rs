@@ -274,7 +274,7 @@ mod tests {
             remaining: Duration::from_secs(remaining),
             unsettled: false,
         };
-        let held = |refusal| Ok(Reply::Refused { refusal, is_first: false });
+        let held = |refusal| Ok(Reply::Refused { refusal, ahead: None });
         let mut attempts = Attempts::new(Count::new(3));
         attempts.add(0, held(refusal(1, "b", 50)));
         attempts.add(1, held(refusal(0, "a", 10)));

@@ -15,6 +15,7 @@ use super::ask;
 use super::election::Vote;
 use super::{Known, Primary, Service};
 use crate::clock::Time;
+use crate::stores::CredentialsProvider;
 use crate::stores::redis::protocol::address::Address;
 
 /// How often sentinels are asked. They notice a promotion within a second.
@@ -56,7 +57,7 @@ impl Primary {
 
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
-    pub(crate) async fn watch(self: Arc<Self>) {
+    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider) {
         let mut connections: Vec<Option<MultiplexedConnection>> = self.sentinels.iter().map(|_| None).collect();
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
@@ -76,7 +77,8 @@ impl Service {
             }
             // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
             // remembers a new one.
-            settled = match self.find(Instant::now() + SEARCH).await {
+            let Ok(login) = credentials.fetch(SEARCH).await else { continue };
+            settled = match self.find(Instant::now() + SEARCH, login.as_ref()).await {
                 Ok(found) if found.primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
             };

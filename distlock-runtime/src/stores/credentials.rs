@@ -1,0 +1,59 @@
+//! Logins that change while the process runs.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use crate::store::{Boxed, StoreError};
+
+/// A login, as the callback of [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
+#[derive(Clone)]
+pub struct Credentials {
+    pub(super) user: Option<String>,
+    pub(super) password: String,
+}
+
+impl Credentials {
+    /// Replaces the user and the password of the URL.
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
+        Credentials { user: Some(user.into()), password: password.into() }
+    }
+
+    /// Replaces only the password, for example with an access token.
+    pub fn password(password: impl Into<String>) -> Credentials {
+        Credentials { user: None, password: password.into() }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+type Callback = dyn Fn() -> Boxed<'static, Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + Sync;
+
+/// The application's callback, if it has one.
+#[derive(Clone, Default)]
+pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
+
+impl CredentialsProvider {
+    /// Asks the callback. Its failures are transient, since it mostly asks another service.
+    pub(super) async fn fetch(&self, connect_timeout: Duration) -> Result<Option<Credentials>, StoreError> {
+        let Some(callback) = self.0.clone() else { return Ok(None) };
+        // A task contains a panic.
+        let mut task = JoinSet::new();
+        task.spawn(async move { callback().await });
+        // This ends before the caller's own timeout, whose error wouldn't name the callback.
+        let problem = match tokio::time::timeout(connect_timeout * 3 / 4, task.join_next()).await {
+            Ok(Some(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
+            Ok(Some(Ok(Err(error)))) => format!("failed: {error}"),
+            Ok(_) => "panicked".to_owned(),
+            Err(_) => format!("is too slow for the `connect_timeout` of {connect_timeout:?}"),
+        };
+        Err(StoreError::transient(format!("the `credentials` callback {problem}")))
+    }
+}

@@ -1,0 +1,167 @@
+//! Keeps the places of many idle waiters in a few requests. A waiter is woken only when it has to ask by itself.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::pace::Pace;
+use super::wakeups::{Wakeup, Wakeups};
+use crate::clock::Time;
+use crate::gauge::Gauge;
+use crate::store::{Lock, OnWaitEvent, Refusal, StoreError, WaitEvent};
+
+/// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
+pub(super) const FEW: usize = 16;
+
+const BATCH: usize = 500;
+const TICK: Duration = Duration::from_millis(25);
+
+/// The interval grows by this with each waiter, which bounds the store's writes.
+const SPACING: Duration = Duration::from_micros(100);
+
+/// Redis takes a heartbeat that is dated further ahead for a wrong clock.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A lock manager polls each waiter more often than this. One that isn't polled must not keep its place for ever.
+const LONGEST_SILENCE: Duration = Duration::from_secs(15);
+
+/// For each waiter, who is still in its way. `None` if it has to ask.
+pub(super) type Obstacles = Vec<Option<Refusal>>;
+
+pub(super) trait SendHeartbeats: Sync {
+    /// Only the keys of one node go into a batch.
+    fn node(&self, _key: &str) -> u64 {
+        0
+    }
+
+    /// Keeps the places of these waiters, for `extra` longer than their own requests do. It never adds a place.
+    fn send(&self, locks: &[Lock<'_>], extra: Duration) -> impl Future<Output = Result<Obstacles, StoreError>> + Send;
+}
+
+#[derive(Default)]
+pub(super) struct Heartbeats {
+    due: Mutex<Vec<(Time, Weak<Idle>)>>,
+    added: Notify,
+    /// A store may be used without a lock manager. Then nobody sends batches.
+    senders: Gauge,
+}
+
+struct Idle {
+    /// Key, token and owner.
+    names: [Box<str>; 3],
+    lock: Lock<'static>,
+    pace: Pace,
+    state: Mutex<State>,
+}
+
+struct State {
+    polled: Time,
+    /// What the last heartbeat found, and when.
+    news: Option<(Refusal, Time)>,
+}
+
+impl Heartbeats {
+    pub(super) fn are_sent(&self) -> bool {
+        self.senders.get() > 0
+    }
+
+    /// Has a waiter's place kept, from the end of `pause` on, until the waiter is woken.
+    pub(super) async fn keep(
+        &self,
+        lock: &Lock<'_>,
+        pace: Pace,
+        pause: Duration,
+        wakeup: &Wakeup<'_>,
+        report: OnWaitEvent<'_>,
+    ) {
+        let idle = Arc::new(Idle {
+            names: [lock.key, lock.token, lock.owner].map(Box::from),
+            lock: Lock { key: "", token: "", owner: "", save: None, ..*lock },
+            pace,
+            state: Mutex::new(State { polled: Time::now(), news: None }),
+        });
+        self.due().push((Time::now().saturating_add(pause), Arc::downgrade(&idle)));
+        self.added.notify_one();
+        let mut woken = pin!(wakeup.woken());
+        poll_fn(|cx| {
+            idle.take_news().inspect(|refusal| report(WaitEvent::Refused(refusal)));
+            woken.as_mut().poll(cx)
+        })
+        .await;
+    }
+
+    /// Sends one batch at a time, so that a renewal never waits for more.
+    pub(super) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
+        let _counted = self.senders.count();
+        loop {
+            if self.due().is_empty() {
+                self.added.notified().await;
+            }
+            tokio::time::sleep(TICK).await;
+            let mut due: Vec<_> = self.take_due().into_iter().map(|idle| (store.node(idle.lock().key), idle)).collect();
+            due.sort_by_key(|(node, _)| *node);
+            for of_node in due.chunk_by(|a, b| a.0 == b.0) {
+                // After a failure, the waiters ask by themselves, under the lock manager's admission control.
+                let mut works = true;
+                for batch in of_node.chunks(BATCH) {
+                    let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
+                    let obstacles = if works { send(store, batch, extra).await } else { None };
+                    works = obstacles.is_some();
+                    let mut obstacles = obstacles.into_iter().flatten();
+                    for (_, idle) in batch {
+                        self.reschedule(idle, obstacles.next().flatten(), extra, wakeups);
+                    }
+                }
+            }
+        }
+    }
+
+    fn take_due(&self) -> Vec<Arc<Idle>> {
+        let now = Time::now();
+        self.due().extract_if(.., |(at, _)| *at <= now).filter_map(|(_, idle)| idle.upgrade()).collect()
+    }
+
+    fn reschedule(&self, idle: &Arc<Idle>, obstacle: Option<Refusal>, extra: Duration, wakeups: &Wakeups) {
+        let (now, pace) = (Time::now(), idle.pace);
+        let stays = wakeups.len() > FEW && now.saturating_since(idle.state().polled) < LONGEST_SILENCE;
+        let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock().token) };
+        let pause = pace.pause(wakeups.may_come(), now).max(extra.min(now.saturating_since(pace.moved) / 2));
+        let pause = if refusal.remaining.is_zero() { pause } else { pace.before_expiry(pause, refusal.remaining) };
+        idle.state().news = Some((refusal, now));
+        self.due().push((now.saturating_add(pause), Arc::downgrade(idle)));
+    }
+
+    fn due(&self) -> MutexGuard<'_, Vec<(Time, Weak<Idle>)>> {
+        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Tries twice, because a stall of this process fails the request in flight.
+async fn send(store: &impl SendHeartbeats, batch: &[(u64, Arc<Idle>)], extra: Duration) -> Option<Obstacles> {
+    let timeout = batch.iter().map(|(_, idle)| idle.lock.timeout).max()?;
+    let locks: Vec<_> = batch.iter().map(|(_, idle)| Lock { timeout, ..idle.lock() }).collect();
+    match store.send(&locks, extra).await {
+        Ok(obstacles) => Some(obstacles),
+        Err(_) => store.send(&locks, extra).await.ok(),
+    }
+}
+
+impl Idle {
+    fn lock(&self) -> Lock<'_> {
+        let [key, token, owner] = &self.names;
+        Lock { key, token, owner, ..self.lock }
+    }
+
+    fn take_news(&self) -> Option<Refusal> {
+        let now = Time::now();
+        let (refusal, at) = std::mem::replace(&mut *self.state(), State { polled: now, news: None }).news?;
+        Some(Refusal { remaining: refusal.remaining.saturating_sub(now.saturating_since(at)), ..refusal })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,52 @@
+//! How often a waiter polls the store.
+
+use std::time::Duration;
+
+use crate::clock::Time;
+
+/// The longest pause. The store passes over a waiter that has been silent for three times as long.
+const HEARTBEAT: Duration = Duration::from_millis(300);
+
+/// The bounds for the pause of the first waiter, if no notifications come.
+const SHORTEST: Duration = Duration::from_millis(1);
+pub(super) const UNHURRIED: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// How many waiters are before this one.
+    pub(super) ahead: u32,
+    /// When the queue last moved.
+    pub(super) moved: Time,
+}
+
+impl Pace {
+    /// Without notifications, the pause grows with the position, and with the time for which the queue hasn't moved.
+    pub(super) fn pause(self, is_notified: bool, now: Time) -> Duration {
+        if is_notified {
+            return HEARTBEAT;
+        }
+        let of_first = (now.saturating_since(self.moved) / 8).clamp(SHORTEST, UNHURRIED);
+        (of_first * self.ahead.saturating_mul(2).saturating_add(1)).min(HEARTBEAT)
+    }
+
+    /// Nobody is notified when a lease expires, so the first waiter asks then.
+    pub(super) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
+        if self.ahead == 0 { pause.min(remaining.saturating_add(SHORTEST)) } else { pause }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_slows_with_position_and_time() {
+        for (ahead, waited, expected) in
+            [(0, 0, 1), (3, 0, 7), (0, 80, 10), (0, 9_000, 50), (1, 9_000, 150), (u32::MAX, 0, 300)]
+        {
+            let (pace, now) = (Pace { ahead, moved: Time::default() }, Time::from_nanos(waited * 1_000_000));
+            assert_eq!(pace.pause(false, now).as_millis(), expected, "{ahead} ahead, after {waited} ms");
+            assert_eq!(pace.pause(true, now), HEARTBEAT);
+        }
+    }
+}

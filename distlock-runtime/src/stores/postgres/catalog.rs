@@ -1,0 +1,112 @@
+//! Compares what a database has with `schema.sql`. A version number alone would miss a dropped table or a partial restore.
+
+use std::time::Duration;
+
+use super::answers::Answered;
+use super::connection::Connection;
+use super::queries::{Query, TEXT, in_schema};
+use crate::store::StoreError;
+
+pub(super) const BEYOND_REPAIR: &str =
+    "a repair could lose data: correct or drop that table, or choose another schema with `.schema()`";
+
+/// What to do with a function that differs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Functions {
+    /// Keeps its privileges, and disturbs no running process.
+    Replace,
+    /// For a function with another signature.
+    Recreate,
+}
+
+pub(super) struct Catalog<'a> {
+    schema: &'a str,
+    /// The kind, name and detail of each object.
+    objects: Vec<[String; 3]>,
+}
+
+impl<'a> Catalog<'a> {
+    pub(super) async fn read(
+        connection: &Connection,
+        schema: &'a str,
+        time: Duration,
+    ) -> Result<Catalog<'a>, StoreError> {
+        let query = Query::new(include_str!("sql/catalog.sql"), schema, &[TEXT]);
+        let mut objects = Vec::new();
+        for row in connection.ask(&query, &[&schema], time).await? {
+            let text = |column| Answered(Some(&row)).get(column).map(Option::unwrap_or_default);
+            objects.push([text("kind")?, text("name")?, text("detail")?]);
+        }
+        Ok(Catalog { schema, objects })
+    }
+
+    pub(super) fn has_schema(&self) -> bool {
+        self.details("schema", "").next().is_some()
+    }
+
+    /// The statements that are needed, with names in `public`. What a newer version has made stays as it is.
+    pub(super) fn repairs(&self, sql: &str, version: u32, functions: Functions) -> Result<Vec<String>, StoreError> {
+        let found =
+            self.details("table", "distlock_locks").find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
+        let (is_newer, mut repairs) = (found > Some(version), Vec::new());
+        for statement in sql.split("\nCREATE ").skip(1) {
+            let name =
+                statement.split("public.").nth(1).and_then(|rest| rest.split([' ', '(']).next()).unwrap_or_default();
+            let body = statement.split("$$").nth(1);
+            let create = format!("CREATE {statement}\n");
+            match body {
+                _ if self.details(body.map_or("table", |_| "function"), name).next().is_none() => repairs.push(create),
+                _ if is_newer => {}
+                None => repairs.extend(self.missing_parts(name, statement)?),
+                Some(body) if self.has_function(name, body) => {}
+                Some(_) if functions == Functions::Replace => repairs.push(create),
+                Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
+            }
+        }
+        if !repairs.is_empty() && found < Some(version) {
+            repairs.push(format!("COMMENT ON TABLE public.distlock_locks IS 'distlock {version}'"));
+        }
+        Ok(repairs)
+    }
+
+    fn has_function(&self, name: &str, body: &str) -> bool {
+        let expected = code(&in_schema(body, self.schema));
+        self.details("function", name).any(|found| code(found) == expected)
+    }
+
+    /// Adds the columns and constraints that a table lacks. Its statement has one in each indented line.
+    fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>, StoreError> {
+        let (mut missing, mut constraints) = (Vec::new(), Vec::new());
+        for line in
+            statement.lines().filter_map(|line| line.strip_prefix("    ")).filter(|line| !line.starts_with("--"))
+        {
+            let line = line.trim_end_matches(',');
+            let mut words = line.split(' ');
+            let (Some(column), Some(kind)) = (words.next(), words.next()) else { continue };
+            match self.details("column", &format!("{table}.{column}")).next() {
+                _ if ["PRIMARY", "UNIQUE"].contains(&column) => constraints.push(line.to_owned()),
+                None => missing.push(line.to_owned()),
+                Some(found) if found != kind => {
+                    return Err(StoreError::permanent(format!(
+                        "`{table}.{column}` has the type {found}, not {kind}; {BEYOND_REPAIR}"
+                    )));
+                }
+                Some(_) => constraints.extend(line.ends_with("PRIMARY KEY").then(|| format!("PRIMARY KEY ({column})"))),
+            }
+        }
+        missing.extend(
+            constraints.into_iter().filter(|wanted| !self.details("constraint", table).any(|found| found == wanted)),
+        );
+        Ok(missing.iter().map(|part| format!("ALTER TABLE public.{table} ADD {part}")).collect())
+    }
+
+    fn details(&self, kind: &str, name: &str) -> impl Iterator<Item = &str> {
+        self.objects.iter().filter(move |[k, n, _]| k == kind && n == name).map(|[.., detail]| detail.as_str())
+    }
+}
+
+/// Leaves out what migration tools and formatters change.
+fn code(sql: &str) -> String {
+    let lines = sql.lines().filter(|line| !line.trim_start().starts_with("--"));
+    lines.flat_map(str::chars).filter(|c| !c.is_whitespace() && *c != '"').map(|c| c.to_ascii_lowercase()).collect()
+}

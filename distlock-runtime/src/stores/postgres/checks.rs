@@ -1,0 +1,47 @@
+//! Warns if the tables are in a place that their user may not expect. They never move, because old and new processes must find the same.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tracing::{debug, warn};
+
+use super::answers::Answered;
+use super::pools::{Pools, Purpose};
+use super::queries::{Query, TEXT};
+use crate::store::StoreError;
+
+/// Each flag says whether its warning is still to be given.
+pub(super) struct Checks {
+    search_path: AtomicBool,
+    roles: AtomicBool,
+}
+
+impl Checks {
+    pub(super) fn new(is_default_schema: bool) -> Checks {
+        Checks { search_path: is_default_schema.into(), roles: true.into() }
+    }
+
+    pub(super) async fn run(&self, pools: &Pools, schema: &str) {
+        if let Err(error) = self.inspect(pools, schema).await {
+            debug!(target: "distlock", %error, "the schema was not inspected");
+        }
+    }
+
+    async fn inspect(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
+        let query = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
+        let rows = pools.query(Purpose::Other, &query, &[&schema], pools.target.connect_timeout).await?;
+        let row = Answered(rows.first());
+        if let Some(search_path) = row.get::<String>("search_path")?.filter(|first| first != schema)
+            && self.search_path.swap(false, Ordering::Relaxed)
+        {
+            let text = "distlock ignores `search_path`, and shares the locks and results in `public` with all users of this database; \
+                        call `.schema()` on the builder to choose a schema, or to confirm `public`";
+            warn!(target: "distlock", search_path, "{text}");
+        }
+        if let Some(roles) = row.get::<String>("roles")?.filter(|_| self.roles.swap(false, Ordering::Relaxed)) {
+            let text = "public roles can read or change saved results; revoke their privileges on the tables of distlock, or choose a \
+                        private schema with `.schema()` on the builder";
+            warn!(target: "distlock", schema, roles, "{text}");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+//! Deletes expired rows in batches. The statements are the client's, so they need no migration.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::error::SqlState;
+use tracing::warn;
+
+use super::answers::{Answered, column};
+use super::errors::db_error;
+use super::pools::{Pools, Purpose};
+use super::queries::{NUMBER, Query, TEXT, in_schema};
+use crate::store::StoreError;
+
+/// The average time between two rounds.
+const PERIOD: Duration = Duration::from_secs(600);
+
+/// The most rows of one statement. Calls for their keys wait for it.
+const BATCH: i64 = 1_000;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Cleans periodically, and when `due` is notified: at the start, because a process may not live for a whole period.
+pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
+    loop {
+        let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
+        // Without tables, each call says what to do.
+        let is_news = |error: &StoreError| db_error(error).is_none_or(|said| said.code() != &SqlState::UNDEFINED_TABLE);
+        if let Some(error) = round(pools, schema).await.err().filter(is_news) {
+            warn!(target: "distlock", %error, "can't delete expired rows, so the tables of distlock grow");
+        }
+    }
+}
+
+/// The tables take turns, so that a short life is enough to clean some of each. One that fails doesn't stop the others.
+async fn round(pools: &Pools, schema: &str) -> Result<(), StoreError> {
+    let sweep =
+        |sql, cursor| Sweep { query: Query::new(sql, schema, &[TEXT, NUMBER]), cursor, limit: BATCH, wraps: false };
+    // From the first key on, short-lived processes might all look at the same live rows.
+    let random_key = Query::new(include_str!("sql/random_key.sql"), schema, &[TEXT]);
+    let start =
+        pools.query(Purpose::Other, &random_key, &[&in_schema("public.distlock_locks", schema)], TIMEOUT).await?;
+    let mut sweeps = VecDeque::from([
+        sweep(include_str!("sql/clean_results.sql"), None),
+        sweep(include_str!("sql/clean_callers.sql"), None),
+        Sweep { wraps: !start.is_empty(), ..sweep(include_str!("sql/clean_locks.sql"), column(&start)?.pop()) },
+    ]);
+    let mut outcome = Ok(());
+    while let Some(mut sweep) = sweeps.pop_front() {
+        match sweep.next_batch(pools).await {
+            Ok(true) => sweeps.push_back(sweep),
+            Ok(false) => {}
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
+}
+
+/// A pass through one table, along an index.
+struct Sweep {
+    query: Query,
+    cursor: Option<String>,
+    limit: i64,
+    /// Whether it began in the middle, and has to go on from the first row.
+    wraps: bool,
+}
+
+impl Sweep {
+    /// Returns whether there is more to do.
+    async fn next_batch(&mut self, pools: &Pools) -> Result<bool, StoreError> {
+        let begin = Instant::now();
+        let rows = match pools.query(Purpose::Other, &self.query, &[&self.cursor, &self.limit], TIMEOUT).await {
+            Err(error)
+                if self.limit > 1 && db_error(&error).is_some_and(|said| said.code() == &SqlState::QUERY_CANCELED) =>
+            {
+                self.limit /= 10;
+                return Ok(true);
+            }
+            rows => rows?,
+        };
+        let row = Answered(rows.first());
+        if row.get("seen")? < Some(self.limit) {
+            self.cursor = None;
+            return Ok(std::mem::take(&mut self.wraps));
+        }
+        self.cursor = row.get("cursor")?;
+        // Cleaning gets half the time of one connection, and less while it finds nothing.
+        sleep(begin.elapsed() * if row.get("deleted")? == Some(0_i64) { 10 } else { 1 }).await;
+        Ok(true)
+    }
+}

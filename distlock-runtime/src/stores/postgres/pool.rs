@@ -1,0 +1,105 @@
+//! The connections of one Tokio runtime.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::connection::Connection;
+use crate::gauge::{Counted, Gauge};
+
+/// After this time, an idle connection is closed, unless it is the pool's last.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Pool {
+    /// Whoever uses or opens a connection has a slot.
+    pub(super) slots: Arc<Semaphore>,
+    /// In the watchdog's pool, all but renewals need one of these, too. There is one fewer than slots.
+    pub(super) unreserved: Option<Arc<Semaphore>>,
+    /// The connections that are open or being opened.
+    pub(super) connections: Gauge,
+    /// The last one is used first, so that the others can time out.
+    idle: Mutex<Vec<(Arc<Open>, Instant)>>,
+}
+
+pub(super) struct Open {
+    pub(super) connection: Connection,
+    pub(super) _counted: Counted,
+}
+
+/// A connection that returns to its pool when it is dropped.
+pub(super) struct Pooled {
+    open: Arc<Open>,
+    pool: Arc<Pool>,
+    /// Clear this while the connection is unfit for others, as in a transaction.
+    pub(super) is_reusable: bool,
+    pub(super) unreserved: Option<OwnedSemaphorePermit>,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Pool {
+    pub(super) fn new(size: usize, reserves_one: bool) -> Pool {
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+        let unreserved = reserves_one.then(|| semaphore(size - 1));
+        Pool { slots: semaphore(size), unreserved, connections: Gauge::default(), idle: Mutex::default() }
+    }
+
+    pub(super) fn lend(self: &Arc<Self>, open: Arc<Open>, slot: OwnedSemaphorePermit) -> Pooled {
+        Pooled { open, pool: self.clone(), is_reusable: true, unreserved: None, _slot: slot }
+    }
+
+    /// Takes an idle connection that works.
+    pub(super) async fn reuse(&self) -> Option<Arc<Open>> {
+        loop {
+            // A failover or a NAT silences all connections at once. To try one after the other would take longer than a lease.
+            self.idle().iter().for_each(|(open, _)| open.connection.ping_if_suspect());
+            let (open, _) = self.idle().pop()?;
+            if open.connection.is_reusable().await {
+                return Some(open);
+            }
+        }
+    }
+
+    pub(super) fn shrink(&self) {
+        let mut idle = self.idle();
+        idle.retain(|(open, _)| !open.connection.is_closed());
+        let old = idle.iter().take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).count();
+        let spare = self.connections.get().saturating_sub(1);
+        idle.drain(..old.min(spare));
+    }
+
+    /// Closes a connection as soon as one is idle, unless it is the last. Returns whether it did.
+    pub(super) async fn close_one(&self) -> bool {
+        while self.connections.get() > 1 {
+            let slot = self.slots.acquire().await;
+            if self.connections.get() > 1 && self.idle().pop().is_some() {
+                return true;
+            }
+            drop(slot);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        false
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<(Arc<Open>, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Deref for Pooled {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.open.connection
+    }
+}
+
+impl Drop for Pooled {
+    fn drop(&mut self) {
+        if self.is_reusable {
+            self.pool.idle().push((self.open.clone(), Instant::now()));
+        }
+    }
+}

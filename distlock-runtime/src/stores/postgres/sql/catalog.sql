@@ -1,0 +1,11 @@
+-- Lists what schema $1 has of distlock's: the `kind` of each object, its `name`, and a `detail`.
+WITH schema AS (SELECT oid FROM pg_namespace WHERE nspname = $1),
+    tables AS (SELECT c.oid, c.relname::text AS name FROM pg_class c JOIN schema s ON s.oid = c.relnamespace
+        WHERE c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results'))
+SELECT 'schema' AS kind, '' AS name, '' AS detail FROM schema
+UNION ALL SELECT 'table', name, coalesce(obj_description(oid, 'pg_class'), '') FROM tables
+UNION ALL SELECT 'column', t.name || '.' || a.attname, replace(format_type(a.atttypid, a.atttypmod), 'timestamp with time zone', 'timestamptz')
+    FROM tables t JOIN pg_attribute a ON a.attrelid = t.oid AND NOT a.attisdropped
+UNION ALL SELECT 'constraint', t.name, pg_get_constraintdef(c.oid) FROM tables t JOIN pg_constraint c ON c.conrelid = t.oid
+UNION ALL SELECT 'function', p.proname::text, p.prosrc FROM pg_proc p JOIN schema s ON s.oid = p.pronamespace
+    WHERE starts_with(p.proname, 'distlock_')

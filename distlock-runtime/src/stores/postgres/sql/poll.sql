@@ -1,0 +1,6 @@
+-- `distlock_acquire_or_queue` for a waiter that gets no notifications. It also returns how many waiters are `ahead`.
+SELECT *, (
+    SELECT coalesce(array_position(array_agg(c.token ORDER BY c.place), $2[1]) - 1, count(*))
+    FROM public.distlock_callers c WHERE c.key = $1[1] AND c.state = 'waits'
+) AS ahead
+FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)

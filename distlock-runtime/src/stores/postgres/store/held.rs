@@ -1,0 +1,92 @@
+//! Renewals and releases.
+
+use std::collections::HashSet;
+use std::slice::from_ref;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use tokio::time::timeout;
+use tokio_postgres::types::ToSql;
+
+use super::{PostgresStore, millis};
+use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
+use crate::stores::postgres::answers::column;
+use crate::stores::postgres::pools::Purpose;
+
+impl PostgresStore {
+    pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
+        if !plain.is_empty() {
+            let keys: Vec<&str> = plain.iter().map(|(_, lock)| lock.key).collect();
+            let tokens: Vec<&str> = plain.iter().map(|(_, lock)| lock.token).collect();
+            let ttls: Vec<i64> = plain.iter().map(|(_, lock)| millis(lock.ttl)).collect();
+            let shared = plain.iter().any(|(_, lock)| lock.mode.is_shared());
+            let values: [&(dyn ToSql + Sync); 4] = [&keys, &tokens, &ttls, &shared];
+            let time = plain.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
+            let renewed = within(time, self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time)).await;
+            let renewed = renewed.and_then(|rows| column::<i64>(&rows)).map(HashSet::<i64>::from_iter);
+            for (place, (index, _)) in (1..).zip(&plain) {
+                let is_held =
+                    |renewed: &HashSet<i64>| if renewed.contains(&place) { Renewed::Extended } else { Renewed::Lost };
+                answer(*index, renewed.as_ref().map(is_held).map_err(StoreError::copy));
+            }
+        }
+        for (index, lock) in saving {
+            let Some(Save { result, keep, late }) = lock.save else { continue };
+            let values: [&(dyn ToSql + Sync); 6] =
+                [&lock.key, &lock.token, &millis(lock.ttl), &result, &millis(keep), &late];
+            let saved = within(lock.timeout, self.query(&self.queries.renew_saving, &values, lock.timeout)).await;
+            let saved = saved.and_then(|rows| column::<bool>(&rows));
+            answer(index, saved.map(|saved| if saved.contains(&true) { Renewed::Extended } else { Renewed::Lost }));
+        }
+    }
+
+    pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
+        let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
+        // A result has to be on the disk before the call goes on. The release of other locks needn't wait for the disk.
+        let saved = join_all(saving.iter().map(|lock| self.release_together(from_ref(lock), answer)));
+        join(saved, self.release_together(&plain, answer)).await;
+    }
+
+    async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
+        if locks.is_empty() {
+            return;
+        }
+        let in_doubt: Vec<bool> = locks.iter().map(|(_, lock)| self.are_in_doubt(from_ref(lock))).collect();
+        let time = locks.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
+        let released = within(time, self.release_all(locks, &in_doubt, time)).await;
+        for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
+            let released = released.as_ref().map_err(StoreError::copy);
+            if released.is_ok() && was_in_doubt {
+                self.in_doubt.change(lock, |note| *note = None);
+            }
+            answer(*index, released.map(|held| Released { held: held.contains(&place), settled: true }));
+        }
+    }
+
+    /// Returns the places of those locks that were held.
+    async fn release_all(
+        &self,
+        locks: &[(usize, &Lock<'_>)],
+        in_doubt: &[bool],
+        time: Duration,
+    ) -> Result<Vec<usize>, StoreError> {
+        if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
+            let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
+            let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
+            let rows = self.query_once(&self.queries.release, &values, time).await?;
+            return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
+        }
+        let keys: Vec<&str> = locks.iter().map(|(_, lock)| lock.key).collect();
+        let tokens: Vec<&str> = locks.iter().map(|(_, lock)| lock.token).collect();
+        let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
+        let rows = self.query_once(&self.queries.release_several, &values, time).await?;
+        Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
+    }
+}
+
+/// Gives up after some time. If a new connection is needed, that takes a part of it.
+async fn within<T>(time: Duration, request: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+    let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
+    timeout(time, request).await.unwrap_or_else(late)
+}

@@ -1,0 +1,45 @@
+//! Keeps the places of idle waiters in their queues.
+
+use std::slice::from_ref;
+use std::time::Duration;
+
+use redis::Value;
+
+use crate::store::{Lock, Refusal, StoreError};
+use crate::stores::heartbeats::Obstacles;
+use crate::stores::redis::protocol::errors::is_noscript;
+use crate::stores::redis::protocol::scripts::{Eval, HEARTBEAT, heartbeat};
+use crate::stores::redis::protocol::value::owner;
+use crate::stores::redis::transport::connection::{Connection, timeout_of};
+
+impl Connection {
+    /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
+    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+        let command = |eval: Eval<'_>, locks: &[Lock<'_>]| {
+            heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra)
+        };
+        if !self.endpoint.in_cluster {
+            match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
+                Err(error) if !error.is_transient() => {}
+                answer => return Ok(self.obstacles(&answer?)),
+            }
+        }
+        let mut commands: Vec<_> = locks.iter().map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock))).collect();
+        let mut answers = self.send_all(&commands, timeout_of(locks)).await.map_err(|error| self.explain(error))?;
+        let unknown = answers.iter().position(|answer| answer.as_ref().is_err_and(is_noscript));
+        if let Some((first, lock)) = unknown.and_then(|index| commands.get_mut(index).zip(locks.get(index))) {
+            *first = command(HEARTBEAT.by_text(), from_ref(lock));
+            answers = self.send_all(&commands, timeout_of(locks)).await.map_err(|error| self.explain(error))?;
+        }
+        Ok(answers.into_iter().map(|answer| self.obstacles(&answer.ok()?).pop()?).collect())
+    }
+
+    fn obstacles(&self, answer: &Value) -> Obstacles {
+        let obstacle = |pair: &[Value]| {
+            let [holder, Value::Int(remaining)] = pair else { return None };
+            let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
+            Some(Refusal::by(owner(&self.text(holder).ok()?), remaining))
+        };
+        answer.as_sequence().unwrap_or_default().chunks(2).map(obstacle).collect()
+    }
+}
