@@ -103,9 +103,11 @@ impl Connector {
         }
         let deadline = Instant::now() + self.connect_timeout;
         let login = self.login().await?;
-        let stagger = self.connect_timeout / 8;
+        let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
+            // A long connect timeout must not put the second try off until a lease has ended.
+            stagger = (2 * stagger).min(self.connect_timeout / 8);
             let (connector, login) = (self.clone(), login.clone());
             tries.spawn(async move { connector.open(deadline, login.as_ref()).await });
             match timeout_at(deadline.min(Instant::now() + stagger), tries.join_next()).await {
