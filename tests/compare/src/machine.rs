@@ -8,28 +8,40 @@ use crate::contender::{Contender, LIBRARIES, Program};
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
 /// Lines of Markdown: the date, the machine, the versions.
-pub(crate) fn description() -> String {
+pub(crate) fn platform() -> String {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
-    let mut lines = vec![
+    [
         format!("- date: {}", output("date", &["-u", "+%Y-%m-%d %H:%M UTC"])),
         format!("- machine: {}, {cores} cores, {}", model(&cpu), output("uname", &["-sr"])),
         format!("- Redis: {}", version_after("v=", &output("redis-server", &["--version"]))),
         format!("- PostgreSQL: {}", version_after("(PostgreSQL) ", &output("psql", &["--version"]))),
         format!("- Rust: {}", output("rustc", &["--version"])),
+    ]
+    .join("\n")
+}
+
+/// The same, with the versions of all libraries that take part.
+pub(crate) fn description() -> String {
+    let mut lines = vec![
+        platform(),
         format!("- redis (the crate, also for hand-written code): {}", of_package("redis")),
         format!("- tokio-postgres (also for hand-written code): {}", of_package("tokio-postgres")),
         format!("- distlock: {}", of_package("distlock")),
     ];
-    lines.extend(LIBRARIES.iter().map(|contender| format!("- {}: {}", contender.name, version(contender))));
+    lines.extend(
+        LIBRARIES.iter().filter_map(|contender| Some(format!("- {}: {}", contender.name, version(contender)?))),
+    );
     lines.join("\n")
 }
 
-fn version(contender: &Contender) -> String {
+fn version(contender: &Contender) -> Option<String> {
     match &contender.program {
-        Program::Script(script) => script.version().unwrap_or("not installed".to_owned()),
-        Program::Here(_) if contender.name == "distributed-lock" => of_package("distributed-lock-redis").to_owned(),
-        Program::Here(_) => of_package(contender.name).to_owned(),
+        Program::Script(script) => script.version(),
+        Program::Here(_) if contender.name == "distributed-lock" => {
+            Some(of_package("distributed-lock-redis").to_owned())
+        }
+        Program::Here(_) => Some(of_package(contender.name).to_owned()),
     }
 }
 

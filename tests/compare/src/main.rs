@@ -6,6 +6,7 @@
 mod options;
 mod contender;
 mod workloads;
+mod resilience;
 mod rounds;
 mod child;
 mod database;
@@ -47,8 +48,14 @@ fn main() -> ExitCode {
     {
         serve(urls);
     }
+    if let [role, scenario, case] = arguments.as_slice()
+        && role == resilience::ROLE
+    {
+        resilience::play(scenario, case);
+        return ExitCode::SUCCESS;
+    }
     let outcome = match Options::parse(&arguments) {
-        Ok(Some(options)) => run(&options),
+        Ok(Some(options)) => run(&options).and_then(|()| resilience::run(&options)),
         Ok(None) => {
             println!("{}", options::HELP);
             Ok(())
@@ -69,6 +76,9 @@ fn run(options: &Options) -> Result<(), Failure> {
     for workload in options.workloads() {
         eprintln!("{} ..", workload.name());
         sections.push(workload.run(options.quick));
+    }
+    if sections.is_empty() {
+        return Ok(());
     }
     let command = if options.quick { "cargo xtask compare --quick" } else { "cargo xtask compare" };
     let tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();

@@ -1,14 +1,15 @@
 //! What is asked for on the command line.
 
+use crate::resilience::{SCENARIOS, Scenario};
 use crate::workloads::Workload;
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
-  --quick            a first look, in about two minutes; a full run takes about twelve
+  --quick            a first look, in about two minutes; a full run takes about twenty
   --only <workload>  only this one; may be repeated: shared, apart, network, contended, held, redlock, frozen,
-                     postgres, postgresheld
-  --write            write docs/comparison.md also after a quick or partial run, with what that has measured
+                     postgres, postgresheld; and for docs/resilience.md: outage, overload, waiters, poolers, cleaning
+  --write            write the pages also after a quick or partial run, with what that has measured
 
 Peers in other languages take part where they are installed, or where these variables say:
 
@@ -18,7 +19,7 @@ Peers in other languages take part where they are installed, or where these vari
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) quick: bool,
-    only: Vec<Workload>,
+    only: Vec<String>,
     write: bool,
 }
 
@@ -33,8 +34,11 @@ impl Options {
                 "--write" => options.write = true,
                 "--only" => {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
-                    let workload = Workload::ALL.iter().find(|workload| workload.name() == *name);
-                    options.only.push(*workload.ok_or_else(|| format!("there is no workload `{name}`\n\n{HELP}"))?);
+                    let is_workload = Workload::ALL.iter().any(|workload| workload.name() == *name);
+                    if !is_workload && !SCENARIOS.iter().any(|scenario| scenario.name == name) {
+                        return Err(format!("there is no workload `{name}`\n\n{HELP}"));
+                    }
+                    options.only.push(name.clone());
                 }
                 "--help" | "-h" | "help" => return Ok(None),
                 _ => return Err(format!("unknown argument `{argument}`\n\n{HELP}")),
@@ -44,7 +48,14 @@ impl Options {
     }
 
     pub(crate) fn workloads(&self) -> impl Iterator<Item = Workload> {
-        Workload::ALL.iter().copied().filter(|workload| self.only.is_empty() || self.only.contains(workload))
+        Workload::ALL.iter().copied().filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
+    }
+
+    /// They have no quick form.
+    pub(crate) fn scenarios(&self) -> impl Iterator<Item = &'static Scenario> {
+        SCENARIOS.iter().filter(|scenario| {
+            self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario.name)
+        })
     }
 
     /// A partial run must not take the place of a full one unasked.

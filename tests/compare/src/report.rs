@@ -86,7 +86,7 @@ fn digits(value: f64) -> String {
 }
 
 /// The first line is the head. The columns can be read in a terminal, too: the first one to the left, those of figures to the right.
-fn table(lines: &[Vec<String>]) -> String {
+pub(crate) fn table(lines: &[Vec<String>]) -> String {
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..lines[0].len()).map(width).collect();
     let row = |line: &Vec<String>| {

@@ -20,7 +20,7 @@ Usage: cargo xtask <command>
             makes faults at random on five topologies, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks on Redis and PostgreSQL, and writes
-            docs/comparison.md: about twelve minutes; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
+            docs/comparison.md and docs/resilience.md: about twenty minutes; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
   needs     only installs what the tests need
   help      this text
 

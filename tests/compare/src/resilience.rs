@@ -1,0 +1,83 @@
+//! distlock under outages, overload and crowds of waiters. Each case has its own process and server.
+
+mod cleaning;
+mod forwarder;
+mod outage;
+mod overload;
+mod poolers;
+mod service;
+mod waiters;
+
+use std::fmt::Write;
+use std::process::{Command, Stdio};
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::options::Options;
+use crate::report::table;
+use crate::{Failure, machine};
+
+/// The first argument of a process that runs one case.
+pub(crate) const ROLE: &str = "--case";
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/resilience.md");
+
+const ABOUT: &str = "\
+# Resilience
+
+This page measures what [Outages and overload](guides/outages.md) describes. Unless a section says otherwise, calls have \
+`ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
+Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.
+
+`cargo xtask compare` wrote this page:";
+
+pub(crate) const SCENARIOS: &[Scenario] =
+    &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO];
+
+pub(crate) struct Scenario {
+    pub(crate) name: &'static str,
+    title: &'static str,
+    about: &'static str,
+    columns: &'static [&'static str],
+    cases: &'static [&'static str],
+    /// Returns the cells of a case, with `|` between them.
+    run: fn(&str) -> LocalBoxFuture<'_, String>,
+}
+
+pub(crate) fn run(options: &Options) -> Result<(), Failure> {
+    if options.scenarios().next().is_none() {
+        return Ok(());
+    }
+    let mut page = format!("{ABOUT}\n\n{}\n", machine::platform());
+    for scenario in options.scenarios() {
+        let mut lines = vec![row("", scenario.columns.iter().copied())];
+        for case in scenario.cases {
+            eprintln!("{}: {case} ..", scenario.name);
+            let output = Command::new(std::env::current_exe()?)
+                .args([ROLE, scenario.name, case])
+                .stderr(Stdio::inherit())
+                .output()?;
+            if !output.status.success() {
+                return Err(format!("`{}` fails for {case}, so nothing is written", scenario.name).into());
+            }
+            lines.push(row(case, String::from_utf8(output.stdout)?.split('|')));
+        }
+        write!(page, "\n## {}\n\n{}\n\n{}", scenario.title, scenario.about, table(&lines))?;
+    }
+    print!("{page}");
+    if options.writes() {
+        std::fs::write(PAGE, page)?;
+        eprintln!("written: {PAGE}");
+    }
+    Ok(())
+}
+
+fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {
+    std::iter::once(name).chain(cells).map(|cell| cell.trim().to_owned()).collect()
+}
+
+#[tokio::main]
+pub(crate) async fn play(name: &str, case: &str) {
+    let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name).expect("a known scenario");
+    println!("{}", (scenario.run)(case).await);
+}

@@ -1,0 +1,95 @@
+//! The service under test, its store, and its load.
+
+use std::time::{Duration, Instant};
+
+use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use harness::postgres::Postgres;
+use harness::server::Server;
+use tokio::time::sleep;
+
+pub(super) enum Store {
+    Redis(Server),
+    Postgres(Postgres),
+}
+
+impl Store {
+    /// Starts the store that a case names first.
+    pub(super) async fn start(case: &str) -> Store {
+        if case.starts_with("Redis") {
+            Store::Redis(Server::options().directive("appendonly", "yes").start().await)
+        } else {
+            Store::Postgres(postgres().await)
+        }
+    }
+
+    pub(super) fn address(&self) -> String {
+        match self {
+            Store::Redis(server) => server.address(),
+            Store::Postgres(server) => server.address(),
+        }
+    }
+
+    pub(super) async fn connect(&self) -> LockManager {
+        self.connect_at(&self.address()).await
+    }
+
+    pub(super) async fn connect_at(&self, address: &str) -> LockManager {
+        match self {
+            Store::Redis(server) => connect(server.url_at(address)).await,
+            Store::Postgres(server) => connect(server.url_at(address)).await,
+        }
+    }
+}
+
+pub(super) async fn postgres() -> Postgres {
+    Postgres::options().setting("fsync", "on").setting("shared_buffers", "128MB").start().await
+}
+
+pub(super) async fn connect(url: String) -> LockManager {
+    let locks = LockManager::connect(url).await.unwrap();
+    locks.migrate().await.unwrap();
+    locks
+}
+
+/// Pays an order that nobody else wants.
+pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
+    pay(fastrand::u64(..), work).await
+}
+
+#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish)]
+async fn pay(id: u64, work: Duration) -> Result<u64, LockError> {
+    if !work.is_zero() {
+        sleep(work).await;
+    }
+    Ok(id)
+}
+
+/// Starts calls at a fixed rate, however slow they are. `start` gets the time at which its call was due.
+pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(Instant)) {
+    let begin = Instant::now();
+    for offset in
+        (0_u32..).map(|number| Duration::from_secs_f64(f64::from(number) / rate)).take_while(|offset| *offset < time)
+    {
+        if begin.elapsed() < offset {
+            tokio::time::sleep_until((begin + offset).into()).await;
+        }
+        start(begin + offset);
+    }
+}
+
+/// Holds the keys `<prefix>:0` and up.
+pub(super) async fn hold(locks: &LockManager, prefix: &str, count: u64, ttl: Duration) -> Vec<LockGuard> {
+    let mut guards = Vec::new();
+    for number in 0..count {
+        guards.push(locks.lock(format!("{prefix}:{number}")).ttl(ttl).acquire().await.unwrap());
+    }
+    guards
+}
+
+pub(super) fn lost(guards: &[LockGuard]) -> usize {
+    guards.iter().filter(|guard| !guard.lease().is_held()).count()
+}
+
+pub(super) const fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
