@@ -127,6 +127,7 @@ mod documents {
         Tutorial: "docs/tutorial.md",
         HowItWorks: "docs/how-it-works.md",
         Monitoring: "docs/guides/monitoring.md",
+        Outages: "docs/guides/outages.md",
         Payments: "docs/guides/payments.md",
         ScheduledJobs: "docs/guides/scheduled-jobs.md",
         Sharing: "docs/guides/sharing.md",
