@@ -29,7 +29,7 @@ pub(crate) enum Capability {
     Servers,
 }
 
-/// How lock managers reach the servers. Only faults need a proxy, and the PostgreSQL store takes it for a pooler.
+/// How lock managers reach the servers. Only faults need a proxy.
 #[derive(Clone, Copy)]
 pub(crate) enum Route {
     Direct,

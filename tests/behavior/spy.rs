@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use distlock::FencingToken;
@@ -19,6 +20,8 @@ pub(crate) struct Spy {
     pub(crate) inner: Arc<dyn Store>,
     requests: Mutex<Vec<&'static str>>,
     callers: Mutex<Callers>,
+    /// How often waiters have asked by themselves.
+    pub(crate) asks: AtomicUsize,
     fault: watch::Sender<Option<Fault>>,
 }
 
@@ -46,7 +49,13 @@ pub(crate) enum Fault {
 
 impl Spy {
     pub(crate) fn around(inner: Arc<dyn Store>) -> Arc<Spy> {
-        Arc::new(Spy { inner, requests: Mutex::default(), callers: Mutex::default(), fault: watch::Sender::default() })
+        Arc::new(Spy {
+            inner,
+            requests: Mutex::default(),
+            callers: Mutex::default(),
+            asks: AtomicUsize::new(0),
+            fault: watch::Sender::default(),
+        })
     }
 
     /// The methods that were called so far, such as `acquire`. A release that the store wants repeated counts once.
@@ -178,6 +187,7 @@ impl Store for Spy {
         Some(Box::pin(async move {
             let report = |event: WaitEvent<'_>| {
                 self.note(&[lock], Caller::Waits { is_asking: !matches!(event, WaitEvent::Refused(_)) });
+                self.asks.fetch_add(matches!(event, WaitEvent::Asking).into(), Ordering::Relaxed);
                 report(event);
             };
             let answer = self.send("wait", self.inner.wait(lock, &report).unwrap()).await;

@@ -48,6 +48,7 @@ mod release;
 mod cancel;
 mod exclusion;
 mod queue;
+mod crowds;
 mod shared;
 mod fairness;
 mod multi_key;
@@ -68,6 +69,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         cancel::TESTS,
         exclusion::TESTS,
         queue::TESTS,
+        crowds::TESTS,
         shared::TESTS,
         fairness::TESTS,
         multi_key::TESTS,

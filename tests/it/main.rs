@@ -14,6 +14,7 @@ mod roles;
 
 mod blocking;
 mod compat;
+mod credentials;
 mod disconnects;
 mod format1;
 mod idempotent;

@@ -4,8 +4,10 @@ pub(crate) mod connecting;
 mod faults;
 mod migrations;
 pub(crate) mod payments;
+mod pool;
 mod results;
 mod transactions;
+mod upkeep;
 
 use distlock::{FencingToken, LockManager};
 use harness::postgres::Database;

@@ -16,6 +16,7 @@ mod fencing;
 mod foreign;
 mod full_memory;
 mod in_doubt;
+mod managed;
 #[cfg(feature = "new-servers")]
 mod native;
 mod queue;

@@ -202,7 +202,11 @@ impl Probe {
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;
         }
-        let error = breaker.send_ping(&key).await.err().filter(|error| error.is_transient() && !incident.is_over())?;
+        // The ping may have to connect first, and the connect timeout may be long.
+        let (time, store) = (3 * breaker.timeout, &breaker.store);
+        let silent = |_| Err(StoreError::unanswered(format!("{store:?} did not answer within {time:?}")));
+        let answer = tokio::time::timeout(time, breaker.send_ping(&key)).await.unwrap_or_else(silent);
+        let error = answer.err().filter(|error| error.is_transient() && !incident.is_over())?;
         Some((error, Time::now().saturating_since(sent)))
     }
 }

@@ -9,8 +9,8 @@ use crate::queue::LocalQueue;
 use crate::request::Acquisition;
 use crate::store::StoreError;
 
-/// Without a permit, an attempt fails, and nothing is sent.
-pub(super) type Admitted = Result<Permit, StoreError>;
+/// Without a permit, an attempt fails, and nothing is sent. The box keeps the futures small.
+pub(super) type Admitted = Result<Permit, Box<StoreError>>;
 
 /// Gets the permit for one attempt. `until` is the end of the call's `wait`, and `front` the queue at whose front it is.
 pub(super) async fn admit(
@@ -38,7 +38,7 @@ async fn wait_for_admission(
     loop {
         if let Some(outage) = admission.outage(&request.keys, call.lane) {
             if until.is_none() && request.terms.retry == 0 {
-                return Ok(Err(outage.error));
+                return Ok(Err(outage.error.into()));
             }
             call.begin_to_wait(request)?;
             call.lane = Lane::Backlog;
@@ -46,7 +46,7 @@ async fn wait_for_admission(
             // An attempt of `retry` takes as long as its request would, so the call outlasts the same outages.
             let until = until.unwrap_or(begin.saturating_add(outage.latency.min(request.terms.command_timeout)));
             if wait_visibly(&engine, front, until, outage.ended()).await?.is_none() {
-                return Ok(Err(admission.outage(&request.keys, call.lane).unwrap_or(outage).error));
+                return Ok(Err(admission.outage(&request.keys, call.lane).unwrap_or(outage).error.into()));
             }
         }
         call.begin_to_wait(request)?;
@@ -56,7 +56,9 @@ async fn wait_for_admission(
             Some(Ok(permit)) => return Ok(Ok(permit)),
             Some(Err(_outage)) => {}
             None => {
-                return Ok(Err(StoreError::transient("the store is overloaded: earlier requests are still queued")));
+                return Ok(Err(
+                    StoreError::transient("the store is overloaded: earlier requests are still queued").into()
+                ));
             }
         }
     }

@@ -55,8 +55,12 @@ impl Claim {
     /// # Cancel safety
     ///
     /// If the future is dropped, the claim knows that it may have left something.
-    pub(super) async fn ask(&mut self, admitted: Admitted, next_try: Option<Duration>) -> Result<Lease, Refused> {
-        self.ask_within(admitted, self.acquisition.request.terms.command_timeout, next_try).await
+    pub(super) fn ask(
+        &mut self,
+        admitted: Admitted,
+        next_try: Option<Duration>,
+    ) -> impl Future<Output = Result<Lease, Refused>> {
+        self.ask_within(admitted, self.acquisition.request.terms.command_timeout, next_try)
     }
 
     /// The same, if less time is left for an answer.
@@ -67,7 +71,7 @@ impl Claim {
         next_try: Option<Duration>,
     ) -> Result<Lease, Refused> {
         self.acquisition.request.context.count_attempt();
-        let _permit = admitted.map_err(Refused::Failed)?;
+        let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
         // This looks before the request is sent: when the refusal comes, the release may have ended.
         let mut pending = self.engine.watchdog.pending_release(&self.acquisition.request.keys);
         if self.engine.store.may_overtake()

@@ -43,7 +43,13 @@ impl FailureLog {
 
     pub(crate) fn down(&self, since: Time, error: &StoreError) -> OutageLog<'_> {
         warn!(target: "distlock", %error, "the store is down: calls wait for it, or fail at once without `wait` or `retry`");
-        OutageLog { log: self, since, next: Time::now().saturating_add(FIRST_REPORT), _counted: self.outages.count() }
+        OutageLog {
+            log: self,
+            cause: error.to_string(),
+            since,
+            next: Time::now().saturating_add(FIRST_REPORT),
+            _counted: self.outages.count(),
+        }
     }
 
     fn take_from_budget(&self) -> bool {
@@ -60,6 +66,8 @@ impl FailureLog {
 /// Reports one outage, in place of its calls.
 pub(crate) struct OutageLog<'a> {
     log: &'a FailureLog,
+    /// The first error, which names the server.
+    cause: String,
     since: Time,
     next: Time,
     _counted: Counted,
@@ -76,7 +84,7 @@ impl OutageLog<'_> {
 
     pub(crate) fn back(self) {
         let (down_for, failures) = (Time::now().saturating_since(self.since), self.log.take_count());
-        info!(target: "distlock", ?down_for, failures, "the store is back");
+        info!(target: "distlock", cause = self.cause, ?down_for, failures, "the store is back");
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) struct Server {
 
 /// What a request keeps of a lock.
 #[derive(Clone)]
-struct OwnedLock {
+pub(super) struct OwnedLock {
     key: String,
     token: String,
     owner: String,
@@ -69,13 +69,13 @@ impl OwnedLock {
         OwnedLock { key, token, owner, result, lock: Lock { key: "", token: "", owner: "", save: None, ..*lock } }
     }
 
-    fn get(&self) -> Lock<'_> {
+    pub(super) fn get(&self) -> Lock<'_> {
         let save = self.result.as_ref().map(|(result, keep, late)| Save { result, keep: *keep, late: *late });
         Lock { key: &self.key, token: &self.token, owner: &self.owner, save, ..self.lock }
     }
 }
 
-fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
+pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
@@ -283,7 +283,7 @@ impl Store for Link {
 }
 
 /// Asks once for a lock that a caller waits for. Its place in the queue stays for a while.
-fn look(store: &MemoryStore, lock: Lock<'_>) -> Acquired {
+pub(super) fn look(store: &MemoryStore, lock: Lock<'_>) -> Acquired {
     let refusal = Mutex::new(None);
     let report = |report: WaitEvent<'_>| {
         if let WaitEvent::Refused(refused) = report {

@@ -4,7 +4,10 @@ mod acquiring;
 mod faulty_stores;
 mod hand_over;
 mod leases;
+mod outages;
+mod crowds;
 mod shutdown;
+mod slow_store;
 mod waiting;
 
 use std::future::pending;

@@ -8,6 +8,8 @@ tests![
     acquire_fails_closed(Servers),
     body_stops_before_its_successor_starts(Servers),
     silent_connections_are_replaced_together(Servers),
+    calls_fail_fast_while_down(Servers),
+    lazy_start_during_an_outage(Servers),
     restart_keeps_locks_and_tokens(Servers, Fencing),
     result_is_saved_afterwards(Servers, Results),
     result_outlasts_the_lease(Servers, Results),
@@ -55,11 +57,43 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
     drop(hold(locks.lock("k").retry(7)).await);
 }
 
+/// Returns when a call fails at its first poll.
+async fn until_down(locks: &LockManager) {
+    let is_down = |error: LockError| error.is_transient() && error.to_string().contains("is down");
+    until("the outage to be known", async || {
+        locks.lock("k").acquire().now_or_never().and_then(Result::err).is_some_and(is_down)
+    })
+    .await;
+}
+
+async fn calls_fail_fast_while_down(cx: &Context) {
+    let locks = cx.impatient().await;
+    for outage in [Outage::Freeze, Outage::Refusal] {
+        cx.servers().begin(outage).await;
+        let waiting = waiter(locks.lock("k")).await;
+        until_down(&locks).await;
+        cx.servers().end(outage).await;
+        drop(waiting.await.unwrap());
+    }
+}
+
+async fn lazy_start_during_an_outage(cx: &Context) {
+    cx.servers().begin(Outage::Refusal).await;
+    let locks = cx.builder().build_lazy().unwrap();
+    let waiting = waiter(locks.lock("waits")).await;
+    assert!(locks.ping().await.unwrap_err().is_transient());
+    until_down(&locks).await;
+    cx.servers().end(Outage::Refusal).await;
+    waiting.await.unwrap().release().await.unwrap();
+    until("readiness", async || locks.ping().await.is_ok()).await;
+    locks.shutdown(LONG).await;
+    assert!(matches!(locks.ping().await, Err(LockError::ShuttingDown)));
+}
+
 async fn restart_keeps_locks_and_tokens(cx: &Context) {
-    let earlier = cx.manager().await;
-    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&earlier, &["k"]).await);
+    let (guard, before) = (hold(cx.locks.lock("held")).await, token_of(&cx.locks, &["k"]).await);
     // A release returns with a quorum. The snapshot of a slower server would bring its value back.
-    earlier.shutdown(LONG).await;
+    until("the release", async || cx.entries().await.iter().all(|(key, _)| key != "k")).await;
     cx.servers().restart().await;
     assert!(token_of(&cx.other, &["k"]).await > before);
     assert_eq!(refused(cx.other.lock("held").retry(3)).await, "ours");

@@ -2,10 +2,14 @@
 
 use distlock::test_util::TestStore;
 use distlock::{LockError, LockManager, LostReason, Mode, distributed_lock};
+use futures_util::future::join_all;
+use harness::eventually::eventually;
+use harness::server::Server;
 use tracing::Level;
 
 use crate::calls::{Body, Call, SHORT, brisk, hold};
-use crate::events::{listen, tells, told};
+use crate::events::{listen, seen_with, tells, told};
+use crate::fixture::connect;
 
 #[tokio::test]
 async fn a_call_is_logged_in_the_span_of_its_function() {
@@ -73,4 +77,22 @@ async fn a_panicking_subscriber_leaves_no_renewed_lock() {
     assert!(tokio::spawn(hold(locks.lock("k").ttl(SHORT))).await.unwrap_err().is_panic());
     drop(logging);
     drop(hold(locks.lock("k")).await);
+}
+
+#[tokio::test]
+async fn an_outage_takes_a_few_lines() {
+    listen();
+    let server = Server::start().await;
+    let locks = connect(&server.url()).await;
+    server.kill();
+    let warnings =
+        |text: &str| seen_with(Level::WARN, &server.address()).iter().filter(|line| line.contains(text)).count();
+    eventually("a count of the failures", async || {
+        join_all((0..20).map(|_| locks.lock("logs:down").acquire())).await;
+        warnings("still down") > 0
+    })
+    .await;
+    assert!(warnings("calls wait for it") == 1 && warnings("") < 30, "{} lines", warnings(""));
+    server.relaunch().await;
+    eventually("the end to be logged", async || !seen_with(Level::INFO, &server.address()).is_empty()).await;
 }

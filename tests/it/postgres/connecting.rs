@@ -105,7 +105,9 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
          -addext subjectAltName=DNS:localhost -subj /CN=localhost -keyout key.pem -out cert.pem"
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
-    let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem")).start().await;
+    let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
+    // This level is refused behind a pooler. So each connection also shows that the server is recognised through TLS.
+    let server = server.setting("default_transaction_isolation", "serializable").start().await;
     let port = server.address().rsplit_once(':').unwrap().1.to_owned();
     let (known, stranger) = (files.path().join("ca.pem"), files.path().join("stranger.pem"));
     for (host, parameters, is_trusted) in [
@@ -187,4 +189,26 @@ async fn the_environment_is_read() {
         let outcome = Child::spawn_with("postgres: from env", &[], &environment).await.event("outcome").await;
         assert!(outcome.contains(expected), "{outcome}");
     }
+}
+
+#[rstest]
+#[case("req -x509 -key key.pem -subj /CN=localhost -out cert.pem", "CA:FALSE")]
+#[case("x509 -new -key key.pem -subj /CN=localhost -out cert.pem", "X.509 version 1")]
+#[tokio::test]
+async fn a_certificate_that_only_openssl_accepts_is_explained(#[case] issue: &str, #[case] expected: &str) {
+    let files = tempfile::tempdir().unwrap();
+    let openssl = |arguments: &str| {
+        Command::new("openssl").args(arguments.split(' ')).current_dir(files.path()).output().unwrap()
+    };
+    openssl("ecparam -genkey -name prime256v1 -out key.pem");
+    // From OpenSSL 3.2 on, version 1 needs an option, which older ones don't know.
+    if !expected.contains("version 1")
+        || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem").status.success()
+    {
+        assert!(openssl(issue).status.success());
+    }
+    let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
+    let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem")).start().await;
+    let error = builder(server.url()).root_certificates(read("cert.pem")).build().await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains(expected), "{error}");
 }

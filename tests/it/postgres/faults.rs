@@ -36,7 +36,9 @@ async fn a_request_that_comes_too_late_locks_nothing() {
 #[tokio::test]
 async fn a_call_survives_a_connection_that_is_cut(#[case] trip: Trip) {
     let server = Postgres::start().await;
-    let proxy = Proxy::before_postgres(&server).await;
+    // Behind a pooler, no statement is prepared. So each request names its function.
+    let pooler = Pooler::start(&server).await;
+    let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
     let locks = impatient(&server.url_at(&proxy.address())).await;
     for (times, function) in (1..).zip(["distlock_acquire", "distlock_renew", "distlock_release"]) {
         proxy.arm(function, 0, trip);

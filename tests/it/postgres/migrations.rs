@@ -8,6 +8,9 @@ use harness::postgres::Database;
 use super::{client, fencing_token};
 use crate::fixture::builder;
 
+const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
+    CREATE OR REPLACE FUNCTION distlock_fence(last bigint) RETURNS bigint LANGUAGE sql AS 'SELECT last + 16'";
+
 #[tokio::test]
 async fn a_missing_table_is_an_error_that_says_what_to_do() {
     let database = Database::create().await;
@@ -84,7 +87,7 @@ async fn neither_a_migration_nor_the_cleaning_waits_for_transactions() {
     database.run("INSERT INTO distlock_results VALUES ('order:42', 'old', '-infinity')").await;
     other.batch_execute("BEGIN; SELECT distlock_save_result('order:42', 'new', 60000)").await.unwrap();
     // As if the tables were those of another version.
-    database.run("COMMENT ON TABLE distlock_locks IS 'old'").await;
+    database.run(OLD_FUNCTION).await;
     soon("the migration", locks.migrate()).await.unwrap();
     soon("the cleaning", database.run("SELECT distlock_clean()")).await;
     other.batch_execute("COMMIT").await.unwrap();
@@ -121,4 +124,60 @@ async fn rows_are_found_by_index_also_while_the_tables_are_small() {
     eventually("the scans to be counted", async || scans("idx_scan").await >= 500).await;
     let whole = scans("seq_scan").await;
     assert!(whole < 10, "{whole} scans of whole tables; creating them takes a few");
+}
+
+/// Lists the functions, columns, constraints and the version.
+async fn definitions(database: &Database) -> harness::postgres::Rows {
+    let sql = "SELECT pg_get_functiondef(oid) FROM pg_proc WHERE proname LIKE 'distlock%'
+        UNION ALL SELECT concat(table_name, column_name, data_type, column_default) FROM information_schema.columns WHERE table_schema = 'public'
+        UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname = 'public'
+        UNION ALL SELECT obj_description('distlock_locks'::regclass) ORDER BY 1";
+    database.query(sql).await
+}
+
+#[tokio::test]
+async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
+    let database = Database::create().await;
+    database.run(&postgres::migration("public")).await;
+    let (locks, intact) = (super::locks(&database.url()).await, definitions(&database).await);
+    for damage in [
+        OLD_FUNCTION,
+        "DROP TABLE distlock_results, distlock_callers",
+        "DROP FUNCTION distlock_release",
+        "DROP FUNCTION distlock_result; CREATE FUNCTION distlock_result(text) RETURNS int LANGUAGE sql AS 'SELECT 1'",
+        "ALTER TABLE distlock_locks DROP has_callers, DROP CONSTRAINT distlock_locks_pkey",
+        "ALTER TABLE distlock_results DROP expires",
+    ] {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        database.run(damage).await;
+        locks.migrate().await.unwrap();
+        assert_eq!(definitions(&database).await, intact, "{damage}");
+        assert!(locks.lock("k").acquire().await.unwrap_err().is_busy(), "{damage}");
+        guard.release().await.unwrap();
+    }
+    database.run("DROP SCHEMA public CASCADE").await;
+    assert!(locks.ping().await.unwrap_err().to_string().contains("`LockManager::migrate`"));
+    locks.migrate().await.unwrap();
+    assert_eq!(definitions(&database).await, intact);
+}
+
+#[tokio::test]
+async fn a_newer_schema_stays() {
+    let database = Database::create().await;
+    let locks = super::locks(&database.url()).await;
+    database.run(&OLD_FUNCTION.replace("distlock 0", "distlock 999")).await;
+    let newer = definitions(&database).await;
+    locks.migrate().await.unwrap();
+    assert_eq!(definitions(&database).await, newer);
+}
+
+#[tokio::test]
+async fn a_failed_migration_names_its_fix() {
+    let database = Database::create().await;
+    let role = format!("weak_{}", fastrand::u64(..));
+    database.run(&format!("CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")).await;
+    let weak = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap();
+    assert!(weak.migrate().await.unwrap_err().to_string().contains("CREATE on the schema"));
+    database.run("CREATE TABLE distlock_results (key int)").await;
+    assert!(weak.migrate().await.unwrap_err().to_string().contains("`distlock_results.key` has the type integer"));
 }

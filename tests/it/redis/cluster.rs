@@ -119,3 +119,15 @@ async fn announced_host_names_are_used() {
     let manager = connect(&format!("redis-cluster://{}", node.address())).await;
     manager.lock("k").wait(FOR_EVER).acquire().await.unwrap().release().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_node_that_is_down_stops_no_other() {
+    let cluster = partial(0).await;
+    let (keys, locks) = (spread(&cluster).await, connect(&cluster.url()).await);
+    cluster.nodes[0].kill();
+    let is_down = async || locks.lock(&keys[0]).acquire().await.unwrap_err().to_string().contains("is down");
+    eventually("the outage to be known", is_down).await;
+    locks.lock_all(&keys[1..]).acquire().await.unwrap().release().await.unwrap();
+    locks.ping().await.unwrap();
+    assert!(is_down().await);
+}

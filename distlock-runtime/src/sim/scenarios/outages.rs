@@ -1,0 +1,135 @@
+//! Admission control: outages and overload.
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::slow_store::{MAX_IN_FLIGHT, SlowStore, with_slow_store};
+use super::*;
+use crate::LockRequest;
+use crate::sim::here;
+
+fn start(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
+    here().spawn(request.run(work(ms(0))))
+}
+
+/// Returns when the store is known to be down.
+async fn take_down(locks: &LockManager, store: &SlowStore) {
+    store.pause(true);
+    locks.lock("first").acquire().await.unwrap_err();
+    sleep(ms(2_000)).await;
+    store.take_requests();
+}
+
+#[test]
+fn only_the_probe_goes_to_a_store_that_is_down() {
+    with_slow_store(async |locks, store| {
+        let held = locks.lock("held").ttl(ms(600_000)).acquire().await.unwrap();
+        let queued = start(locks.lock("held").wait(ms(60_000)));
+        sleep(ms(500)).await;
+        take_down(&locks, &store).await;
+        drop(held);
+        let calls = [queued, start(locks.lock("waits").wait(ms(60_000))), start(locks.lock("retries").retry(20))];
+        let error = locks.lock("k").acquire().now_or_never().unwrap().unwrap_err();
+        assert!(error.is_transient() && error.to_string().ends_with("the store is down: no answer"), "{error}");
+        sleep(ms(10_000)).await;
+        let requests = store.take_requests();
+        assert!(requests.len() <= 10 && requests.iter().all(|(method, _)| *method == "ping"), "{requests:?}");
+        store.pause(false);
+        assert!(join_all(calls).await.into_iter().all(|outcome| outcome.unwrap().is_ok()));
+    });
+}
+
+#[test]
+fn new_calls_pass_the_backlog() {
+    with_slow_store(async |locks, store| {
+        take_down(&locks, &store).await;
+        let backlog: Vec<_> = (0..200).map(|key| start(locks.lock(key.to_string()).wait(ms(60_000)))).collect();
+        sleep(ms(10)).await;
+        store.pause(false);
+        sleep(ms(500)).await;
+        let begin = age();
+        start(locks.lock("new")).await.unwrap().unwrap();
+        assert!(age() < begin + ms(150) && !backlog[100].is_finished(), "{begin:?} to {:?}", age());
+        assert!(join_all(backlog).await.into_iter().all(|outcome| outcome.unwrap().is_ok()));
+    });
+}
+
+#[test]
+fn a_dead_shard_stops_no_other() {
+    with_slow_store(async |locks, store| {
+        take_down(&locks, &store).await;
+        start(locks.lock("b")).await.unwrap().unwrap();
+        locks.lock_all(["b", "k"]).acquire().now_or_never().unwrap().unwrap_err();
+    });
+}
+
+#[test]
+fn a_successful_ping_ends_the_outage() {
+    with_slow_store(async |locks, store| {
+        take_down(&locks, &store).await;
+        assert!(locks.ping().await.unwrap_err().is_transient());
+        store.pause(false);
+        locks.ping().await.unwrap();
+        drop(locks.lock("k").acquire().await.unwrap());
+    });
+}
+
+#[test]
+fn a_late_request_blocks_neither_its_call_nor_the_next() {
+    with_slow_store(async |locks, store| {
+        store.pause(true);
+        let waits = start(locks.lock("waits").ttl(ms(5_000)).wait(ms(10_000)));
+        start(locks.lock("fails").ttl(ms(5_000))).await.unwrap().unwrap_err();
+        sleep(ms(8_000)).await;
+        store.pause(false);
+        waits.await.unwrap().unwrap();
+        sleep(ms(100)).await;
+        assert!(store.take_requests().iter().all(|(method, _)| *method != "wait"));
+        start(locks.lock("fails")).await.unwrap().unwrap();
+    });
+}
+
+#[test]
+fn overload_costs_neither_throughput_nor_a_lock() {
+    with_slow_store(async |locks, _| {
+        let (held, mut calls) = (locks.lock("held").ttl(ms(1_500)).acquire().await.unwrap(), Vec::new());
+        for key in 0..600 {
+            calls.push(start(locks.lock(key.to_string())));
+            sleep(ms(10)).await;
+        }
+        let ended: Vec<_> = calls.into_iter().filter(JoinHandle::is_finished).collect();
+        let (done, failed): (Vec<_>, Vec<_>) =
+            join_all(ended).await.into_iter().map(Result::unwrap).partition(Result::is_ok);
+        assert!(held.lease().is_held() && done.len() > 280, "{} of 300", done.len());
+        assert!(
+            !failed.is_empty()
+                && failed.into_iter().all(|failed| failed.unwrap_err().to_string().contains("overloaded"))
+        );
+    });
+}
+
+#[test]
+fn acquisitions_yield_to_queued_releases() {
+    with_slow_store(async |locks, store| {
+        let lock = |key: u32| locks.lock(key.to_string()).wait(ms(60_000));
+        drop(join_all((0..100).map(|key| lock(key).acquire())).await);
+        sleep(ms(1)).await;
+        store.take_requests();
+        let _guards = join_all((100..200).map(|key| lock(key).acquire())).await;
+        let releases = store.take_requests().iter().take(100).filter(|(method, _)| *method == "release").count();
+        assert!(releases > 80, "{releases} of 100");
+    });
+}
+
+#[test]
+fn unpolled_calls_do_not_keep_their_slots() {
+    with_slow_store(async |locks, store| {
+        let mut unpolled: Vec<_> =
+            (0..3 * MAX_IN_FLIGHT).map(|key| Box::pin(locks.lock(key.to_string()).acquire())).collect();
+        assert!(unpolled.iter_mut().all(|call| call.now_or_never().is_none()));
+        assert_eq!(store.take_requests().len(), MAX_IN_FLIGHT);
+        start(locks.lock("k")).await.unwrap().unwrap();
+    });
+}

@@ -1,0 +1,123 @@
+//! A store with a capacity, which can be paused. Keys that begin with `b` are on a second shard, which is never paused.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::MemoryStore;
+use crate::sim::here;
+use crate::sim::link::{OwnedLock, look, now, owned};
+use crate::store::{
+    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
+};
+
+pub(super) const MAX_IN_FLIGHT: usize = 8;
+
+/// The time for one request. So the store bears 50 calls a second.
+const SERVICE_TIME: Duration = ms(10);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct SlowStore {
+    pub(super) memory: Arc<MemoryStore>,
+    is_paused: watch::Sender<bool>,
+    processor: Arc<tokio::sync::Mutex<()>>,
+    /// The method and the token of each request.
+    requests: Arc<Mutex<Vec<(&'static str, String)>>>,
+}
+
+pub(super) fn with_slow_store(script: impl AsyncFn(LockManager, SlowStore)) {
+    scenario(async |_, _| {
+        let store = SlowStore::default();
+        script(LockManager::builder().store(store.clone()).build().await.unwrap(), store).await;
+    });
+}
+
+impl SlowStore {
+    /// Pending requests run when the pause ends.
+    pub(super) fn pause(&self, is_paused: bool) {
+        self.is_paused.send_replace(is_paused);
+    }
+
+    pub(super) fn take_requests(&self) -> Vec<(&'static str, String)> {
+        std::mem::take(&mut self.requests.lock().unwrap())
+    }
+
+    async fn send<T: Send + 'static>(
+        &self,
+        method: &'static str,
+        locks: &[Lock<'_>],
+        run: fn(&MemoryStore, &[Lock<'_>]) -> T,
+    ) -> Result<T, StoreError> {
+        self.requests.lock().unwrap().push((method, locks[0].token.to_owned()));
+        let (store, sent, is_spared) = (self.clone(), owned(locks), locks[0].key.starts_with('b'));
+        let request = here().spawn(async move {
+            store.is_paused.subscribe().wait_for(|is_paused| !is_paused || is_spared).await.map(drop).unwrap();
+            let _busy = store.processor.lock().await;
+            sleep(SERVICE_TIME).await;
+            run(&store.memory, &sent.iter().map(OwnedLock::get).collect::<Vec<_>>())
+        });
+        timeout(locks[0].timeout, request).await.map(Result::unwrap).map_err(|_| StoreError::unanswered("no answer"))
+    }
+}
+
+type Answers<T> = Vec<(usize, Result<T, StoreError>)>;
+
+fn collect<T: Send>(request: impl FnOnce(Answer<'_, T>)) -> Answers<T> {
+    let answers = Mutex::new(Vec::new());
+    request(&|index, outcome| answers.lock().unwrap().push((index, outcome)));
+    answers.into_inner().unwrap()
+}
+
+fn deliver<T>(answers: Result<Answers<T>, StoreError>, answer: Answer<'_, T>) {
+    for (index, outcome) in answers.unwrap_or_else(|error| vec![(0, Err(error))]) {
+        answer(index, outcome);
+    }
+}
+
+impl Store for SlowStore {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn shard(&self, key: &str) -> Option<Shard> {
+        Some(Shard::new(key.starts_with('b').into(), MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(async move { self.send("ping", &[lock], |_, _| ()).await })
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move { self.send("acquire", locks, |memory, locks| now(memory.acquire(locks))).await? })
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        Some(Box::pin(async move {
+            loop {
+                report(WaitEvent::Asking);
+                match self.send("wait", &[lock], |memory, locks| look(memory, locks[0])).await {
+                    Ok(Acquired::Refused(refusal)) => report(WaitEvent::Refused(&refusal)),
+                    Ok(acquired) => return Ok(acquired),
+                    Err(error) => report(WaitEvent::Failed(&error)),
+                }
+                sleep(ms(300)).await;
+            }
+        }))
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(async move { self.send("result", &[lock], |memory, locks| now(memory.result(locks[0]))).await? })
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        let request = self.send("renew", locks, |memory, locks| collect(|answer| now(memory.renew(locks, answer))));
+        Box::pin(async move { deliver(request.await, answer) })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        let request = self.send("release", locks, |memory, locks| collect(|answer| now(memory.release(locks, answer))));
+        Box::pin(async move { deliver(request.await, answer) })
+    }
+}

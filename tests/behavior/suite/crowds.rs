@@ -1,0 +1,54 @@
+//! So many keys have a waiter that their heartbeats go in batches.
+
+use std::sync::atomic::Ordering;
+
+use super::idempotent::replay;
+use super::*;
+use crate::spy::Spy;
+
+tests![idle_waiters_send_nothing_and_miss_nothing(Servers, Queue, Shared, Results)];
+
+/// Returns when no waiter has asked for longer than a place lasts without a heartbeat.
+async fn until_idle(spy: &Spy) {
+    until("the waiters to be idle", async || {
+        let before = spy.asks.load(Ordering::Relaxed);
+        // Nothing must happen in this time.
+        sleep(Duration::from_millis(1_500)).await;
+        spy.asks.load(Ordering::Relaxed) == before
+    })
+    .await;
+}
+
+async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let (mut holders, mut waiters) = (Vec::new(), Vec::new());
+    let modes = [(Read, Write), (Plain, Plain), (Write, Read), (Permits(1), Permits(1))];
+    for (key, (held, wanted)) in modes.repeat(7).into_iter().enumerate() {
+        holders.push(hold(held.of(cx.other.lock(key.to_string()))).await);
+        waiters.push(waiter(wanted.of(locks.lock(key.to_string()))).await);
+    }
+    let outer = Body::default();
+    let nested = outer.returns(1).then(|_| pay(cx.other.lock("paid"), returns(7))).then(|_| pending::<Outcome>());
+    poll_until(cx.other.lock("paid").run(nested), async {
+        outer.started().await;
+        let retry = start(replay(locks.lock("paid").wait(LONG))).await;
+        cx.until_waiters("paid", 1).await;
+        until_idle(&spy).await;
+        outer.finish();
+        assert_eq!(retry.await.unwrap().unwrap(), 7);
+    })
+    .await;
+    let keeps_readers_out = async || {
+        until_idle(&spy).await;
+        Read.of(cx.other.lock("0")).acquire().await.is_err_and(|error| error.to_string().contains("which waits"))
+    };
+    until("the idle writer to keep its place", keeps_readers_out).await;
+
+    // No notification tells of an expiry.
+    for (key, waiter) in waiters.drain(..modes.len()).enumerate() {
+        cx.expire(&key.to_string()).await;
+        drop(waiter.await.unwrap());
+    }
+    drop(holders);
+    assert!(join_all(waiters).await.iter().all(Result::is_ok));
+}

@@ -1,0 +1,98 @@
+//! How many connections a lock manager takes, and what it does when it gets no more.
+
+use distlock::{LockError, LockManager};
+use futures_util::future::try_join_all;
+use harness::eventually::eventually;
+use harness::postgres::{Database, Postgres};
+use harness::proxy::Proxy;
+
+use super::{client, locks};
+use crate::calls::{SHORT, cycle, hold};
+use crate::fixture::{LONG, builder};
+
+/// Returns the URL of a new user with a connection limit, and its name.
+async fn limited(database: &Database, limit: i32) -> (String, String) {
+    let role = format!("limited_{}", fastrand::u64(..));
+    database.run(&distlock::postgres::migration("public")).await;
+    database
+        .run(&format!(
+            "CREATE ROLE {role} LOGIN CONNECTION LIMIT {limit}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
+        ))
+        .await;
+    (database.url().replace("postgres@", &format!("{role}@")), role)
+}
+
+async fn connections(database: &Database, role: &str) -> usize {
+    database.query(&format!("SELECT FROM pg_stat_activity WHERE usename = '{role}'")).await.len()
+}
+
+async fn burst(locks: &LockManager) {
+    try_join_all((0..100).map(|key| locks.lock(key.to_string()).run(async { Ok::<_, LockError>(()) }))).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_pool_keeps_its_size_and_shrinks() {
+    let database = Database::create().await;
+    let (url, role) = limited(&database, -1).await;
+    let locks = builder(&url).pool_size(3).build().await.unwrap();
+    burst(&locks).await;
+    assert!((3..=5).contains(&connections(&database, &role).await));
+    eventually("idle connections to close", async || connections(&database, &role).await == 2).await;
+    assert!(matches!(
+        builder(url).pool_size(0).build_lazy(),
+        Err(LockError::InvalidOption { option: "pool_size", .. })
+    ));
+}
+
+#[tokio::test]
+async fn calls_share_the_connections_that_the_server_allows() {
+    let database = Database::create().await;
+    let locks = locks(&limited(&database, 4).await.0).await;
+    for _ in 0..3 {
+        burst(&locks).await;
+    }
+    let error = builder(limited(&database, 0).await.0).build().await.unwrap_err();
+    assert!(error.is_transient() && error.to_string().contains("`pool_size`"), "{error}");
+}
+
+#[tokio::test]
+async fn calls_give_a_connection_up_for_the_watchdog() {
+    let database = Database::create().await;
+    let (url, role) = limited(&database, -1).await;
+    let locks = builder(url).pool_size(4).build().await.unwrap();
+    let guard = hold(locks.lock("k")).await;
+    burst(&locks).await;
+    database.run(&format!("ALTER ROLE {role} CONNECTION LIMIT 3")).await;
+    let of_watchdog =
+        format!("SELECT pid FROM pg_stat_activity WHERE usename = '{role}' ORDER BY backend_start OFFSET 1 LIMIT 1");
+    database.run(&format!("SELECT pg_terminate_backend(({of_watchdog}), 60000)")).await;
+    drop(guard);
+    // The bursts keep the other connections from timing out.
+    eventually("the watchdog's release", async || {
+        burst(&locks).await;
+        locks.lock("k").acquire().await.is_ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn blocked_releases_leave_a_connection_for_renewals() {
+    let database = Database::create().await;
+    let (locks, other) = (locks(&database.url()).await, client(&database.url()).await);
+    let blocked = try_join_all((0..15).map(|key| locks.lock(key.to_string()).acquire())).await.unwrap();
+    other.batch_execute("BEGIN; SELECT FROM distlock_locks FOR UPDATE").await.unwrap();
+    drop(blocked);
+    let guard = hold(locks.lock("k").ttl(SHORT)).await;
+    tokio::time::timeout(SHORT, guard.lease().lost()).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_forwarder_is_no_pooler() {
+    let server = Postgres::options().setting("default_transaction_isolation", "serializable").start().await;
+    let proxy = Proxy::before_postgres(&server).await;
+    let locks = locks(&server.url_at(&proxy.address())).await;
+    cycle(&locks, "k").await;
+    let (_held, _waiter) = (hold(locks.lock("k")).await, tokio::spawn(locks.lock("k").wait(LONG).acquire()));
+    let listeners = "SELECT FROM pg_stat_activity WHERE query = 'LISTEN distlock'";
+    eventually("a listener", async || !server.query(listeners).await.is_empty()).await;
+}
