@@ -3,6 +3,7 @@
 //! Each shard has a circuit breaker, and limits on its requests in flight. Renewals and the releases of running calls bypass both, so
 //! they never queue behind more than a few acquisitions.
 
+mod waiter;
 mod breaker;
 mod lanes;
 
@@ -46,7 +47,7 @@ impl Admission {
     /// Admits a request if that needs no waiting.
     pub(crate) fn try_admit(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
         let Some(shard) = self.store.shard(keys.first().as_str()) else { return Some(Permit::default()) };
-        if self.outage(keys, lane).is_some() || self.lanes.must_yield(lane) {
+        if self.outage(keys, lane).is_some() || self.lanes.must_yield(shard, lane) {
             return None;
         }
         Some(Permit { _slots: [Some(self.lanes.try_enter(shard, lane)?), None] })
@@ -71,7 +72,7 @@ impl Admission {
     }
 
     /// Does the same, but waits out outages, and tells `on_outage` of each.
-    pub(crate) async fn admit_when_up(&self, keys: &Keys, lane: Lane, on_outage: impl Fn(&Outage)) -> Permit {
+    pub(crate) async fn admit_when_up(&self, keys: &Keys, lane: Lane, mut on_outage: impl FnMut(&Outage)) -> Permit {
         loop {
             match self.admit(keys, lane).await {
                 Ok(permit) => return permit,
@@ -87,14 +88,17 @@ impl Admission {
     async fn enter(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
         let Some(shard) = self.store.shard(keys.first().as_str()) else { return Some(Permit::default()) };
         let own = self.lanes.enter(shard, lane).await?;
-        let yielding =
-            if self.lanes.must_yield(lane) { Some(self.lanes.enter(shard, Lane::Yielding).await?) } else { None };
+        let yielding = if self.lanes.must_yield(shard, lane) {
+            Some(self.lanes.enter(shard, Lane::Yielding).await?)
+        } else {
+            None
+        };
         Some(Permit { _slots: [Some(own), yielding] })
     }
 
     /// An acquisition needs the shards of all its keys. A release is useful while one of them is up.
     pub(crate) fn outage(&self, keys: &Keys, lane: Lane) -> Option<Outage> {
         let mut outages = keys.iter().enumerate().map(|(index, key)| self.breaker.outage(key, index));
-        if lane == Lane::Cleanup { outages.reduce(Option::and).flatten() } else { outages.find_map(|outage| outage) }
+        if lane.frees_locks() { outages.reduce(Option::and).flatten() } else { outages.find_map(|outage| outage) }
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tracing::{debug, error, warn};
 
 pub(crate) use self::context::{CallContext, ShownKeys};
-pub(crate) use self::failures::{FailureLog, not_connected};
+pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, setting_ignored};
@@ -137,7 +137,7 @@ impl Reporter<'_> {
     /// A result couldn't be saved yet.
     pub(crate) fn saving_failed(self, error: &StoreError) {
         let text = "the result of the call couldn't be saved, trying again";
-        if self.context.warns_of_failure() {
+        if self.context.warns_of_failure(error) {
             event!(warn, self, "not saved yet", { error = self.text(error), }, "{text}");
         } else {
             event!(debug, self, "not saved yet", { error = self.text(error), }, "{text}");
@@ -165,7 +165,7 @@ impl Reporter<'_> {
 
     pub(crate) fn failed(self, error: &StoreError) {
         self.tell(Event::Failed(error));
-        if self.context.warns_of_failure() {
+        if self.context.warns_of_failure(error) {
             event!(warn, self, "failed", { error = self.text(error), }, "request for the lock failed");
         } else {
             event!(debug, self, "failed", { error = self.text(error), }, "request for the lock failed");
@@ -186,7 +186,7 @@ impl Reporter<'_> {
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
         self.tell(Event::RenewalFailed { error, remaining });
-        if self.context.warns_of_failure() {
+        if self.context.warns_of_failure(error) {
             event!(warn, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed, trying again until the lease ends");
         } else {
             event!(debug, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed");
@@ -212,7 +212,7 @@ impl Reporter<'_> {
 
     pub(crate) fn release_failed(self, error: &StoreError) {
         self.tell(Event::ReleaseFailed(error));
-        if self.context.warns_of_failure() {
+        if self.context.warns_of_failure(error) {
             event!(warn, self, "unknown", { error = self.text(error), }, "release failed, trying again until the key has expired");
         } else {
             event!(debug, self, "unknown", { error = self.text(error), }, "release failed");
@@ -231,7 +231,7 @@ impl Reporter<'_> {
     }
 
     fn warn_within_budget(self, result: &str, text: &str) {
-        if self.context.failures.allows_warning() {
+        if self.context.failures.allows_warning(true) {
             event!(warn, self, result, {}, "{text}");
         } else {
             event!(debug, self, result, {}, "{text}");

@@ -145,7 +145,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Checks with a cheap request that the server of the lock's key could grant locks. It changes nothing. By default, this
+    /// Checks with a cheap request that the server of the lock's key answers and takes writes. It changes nothing. By default, this
     /// [connects](Self::connect).
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         let _ = lock;

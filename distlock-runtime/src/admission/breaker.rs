@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 
 use super::lanes::Lanes;
 use crate::clock::Time;
-use crate::events::FailureLog;
+use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
 use crate::store::{Lock, Store, StoreError};
 use crate::task;
@@ -182,6 +182,10 @@ impl Probe {
         let Probe { breaker, incident } = &self;
         let (begin, mut log) = (Time::now(), None);
         while let Some((error, latency)) = self.next_failure().await {
+            // Calls must see a permanent error, and waiting won't fix it.
+            if !error.is_transient() {
+                return log.into_iter().for_each(OutageLog::back_but_refusing);
+            }
             if Time::now().saturating_since(begin) >= GRACE {
                 incident.state().down = Some((error.copy(), latency));
                 breaker.lanes.reset(incident.shard);
@@ -193,7 +197,6 @@ impl Probe {
         }
     }
 
-    /// A permanent error ends the incident, too: calls must see it, and waiting won't fix it.
     async fn next_failure(&self) -> Option<(StoreError, Duration)> {
         let Probe { breaker, incident } = self;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
@@ -206,7 +209,7 @@ impl Probe {
         let (time, store) = (3 * breaker.timeout, &breaker.store);
         let silent = |_| Err(StoreError::unanswered(format!("{store:?} did not answer within {time:?}")));
         let answer = tokio::time::timeout(time, breaker.send_ping(&key)).await.unwrap_or_else(silent);
-        let error = answer.err().filter(|error| error.is_transient() && !incident.is_over())?;
+        let error = answer.err().filter(|_| !incident.is_over())?;
         Some((error, Time::now().saturating_since(sent)))
     }
 }

@@ -20,14 +20,20 @@ pub(crate) enum Lane {
     Waiter,
     /// The watchdog's releases.
     Cleanup,
+    /// The watchdog's releases with a result. Nothing renews their locks while they queue.
+    Save,
     /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they would outrun the releases.
     Yielding,
 }
 
 impl Lane {
+    pub(super) fn frees_locks(self) -> bool {
+        matches!(self, Lane::Cleanup | Lane::Save)
+    }
+
     fn limit(self, shard: Shard) -> usize {
         let divisor = match self {
-            Lane::New | Lane::Cleanup => 1,
+            Lane::New | Lane::Cleanup | Lane::Save => 1,
             Lane::Waiter => 2,
             Lane::Backlog => 4,
             Lane::Yielding => 8,
@@ -65,8 +71,15 @@ impl Lanes {
         Lanes { limiters: Mutex::default(), queued_cleanups: Gauge::default(), timeout, runtime: OnceLock::new() }
     }
 
-    pub(super) fn must_yield(&self, lane: Lane) -> bool {
-        matches!(lane, Lane::New | Lane::Backlog) && self.queued_cleanups.get() > 0
+    pub(super) fn must_yield(&self, shard: Shard, lane: Lane) -> bool {
+        let is_full =
+            |limiter: &Weak<Limiter>| limiter.upgrade().is_some_and(|limiter| limiter.slots.available_permits() == 0);
+        matches!(lane, Lane::New | Lane::Backlog)
+            && self.queued_cleanups.get() > 0
+            && self
+                .limiters()
+                .iter()
+                .any(|(id, limiter)| id.shard == shard.id && id.lane.frees_locks() && is_full(limiter))
     }
 
     pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
@@ -84,7 +97,7 @@ impl Lanes {
         if let Some(runtime) = self.runtime.get().filter(|_| !limiter.is_watched.swap(true, Ordering::Relaxed)) {
             task::spawn_on(runtime, reset_if_stuck(Arc::downgrade(&limiter), self.timeout));
         }
-        let _queued = (lane == Lane::Cleanup).then(|| self.queued_cleanups.count());
+        let _queued = lane.frees_locks().then(|| self.queued_cleanups.count());
         limiter.slots.acquire().await.ok()?.forget();
         Some(Slot(limiter))
     }

@@ -146,6 +146,9 @@ pub(super) async fn attempt(
     next_try: Option<Duration>,
 ) -> Result<Option<Result<Lease, Refused>>, LockError> {
     let admitted = admit(call, acquisition, Some(until), front).await?;
+    if admitted.is_err() && call.engine.admission().outage(&acquisition.request.keys, call.lane).is_none() {
+        return Ok(None);
+    }
     front.inspect(|queue| queue.expect_within(LONGEST_REQUEST));
     call.engine.until_or_closed(until, Box::pin(claim.ask(admitted, next_try))).await
 }

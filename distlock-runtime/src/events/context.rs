@@ -9,6 +9,7 @@ use tracing::{Span, error_span, info_span};
 use super::FailureLog;
 use super::listener::Listener;
 use crate::clock::Time;
+use crate::store::StoreError;
 
 /// Who learns what happens to the locks of a call: the log, by the call's span, and the application's listener.
 #[derive(Debug)]
@@ -115,8 +116,8 @@ impl CallContext {
         self.failing.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn warns_of_failure(&self) -> bool {
-        !self.failing.swap(true, Ordering::Relaxed) && self.failures.allows_warning()
+    pub(super) fn warns_of_failure(&self, error: &StoreError) -> bool {
+        !self.failing.swap(true, Ordering::Relaxed) && self.failures.allows_warning(error.is_transient())
     }
 
     /// The span of the part in which a call tries to get its lock.

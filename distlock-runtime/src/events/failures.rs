@@ -29,8 +29,8 @@ pub(crate) struct FailureLog {
 
 impl FailureLog {
     /// Whether a call may warn. Otherwise, its failure is counted.
-    pub(super) fn allows_warning(&self) -> bool {
-        if self.outages.get() > 0 || !self.take_from_budget() {
+    pub(super) fn allows_warning(&self, is_transient: bool) -> bool {
+        if is_transient && self.outages.get() > 0 || !self.take_from_budget() {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
             return false;
         }
@@ -80,6 +80,11 @@ impl OutageLog<'_> {
             self.next = Time::now().saturating_add(down_for.min(LONGEST_SILENCE));
             warn!(target: "distlock", %error, ?down_for, failures, "the store is still down");
         }
+    }
+
+    pub(crate) fn back_but_refusing(self) {
+        let failures = self.log.take_count();
+        warn!(target: "distlock", cause = self.cause, failures, "the store answers again, but with an error, which calls now get");
     }
 
     pub(crate) fn back(self) {

@@ -37,9 +37,10 @@ impl Releases {
 
     /// Waits until the store takes the request, or until the locks have expired.
     async fn admit(&mut self) -> Option<Permit> {
-        let leftover = self.leftover.as_ref()?;
+        let leftover = self.leftover.as_mut()?;
         let (acquisition, time) = (leftover.acquisition.clone(), leftover.remaining());
-        let admitted = self.shared.admission.admit_when_up(&acquisition.request.keys, Lane::Cleanup, |_| ());
+        let lane = if acquisition.result().is_some() { Lane::Save } else { Lane::Cleanup };
+        let admitted = self.shared.admission.admit_when_up(&acquisition.request.keys, lane, |_| leftover.delay());
         let permit = tokio::time::timeout(time, admitted).await.ok();
         let is_reported = leftover.is_reported;
         if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {

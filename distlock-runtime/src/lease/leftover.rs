@@ -93,6 +93,13 @@ impl Leftover {
         Leftover { holder: Some((retention, saved)), ..Leftover::new(acquisition) }
     }
 
+    /// An outage that holds the first attempt back counts as its failure.
+    pub(super) fn delay(&mut self) {
+        if self.streak == Streak::Unanswered(0) {
+            self.streak = Streak::Unanswered(1);
+        }
+    }
+
     /// Whether the result may be saved also if the lock has ended since the function did.
     pub(super) fn is_late(&self) -> bool {
         self.holder.is_none() || self.streak != Streak::Unanswered(0)

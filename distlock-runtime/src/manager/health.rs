@@ -11,14 +11,15 @@ use crate::{LockError, LockManager, events, task};
 const SAMPLES: u32 = 16;
 
 impl LockManager {
-    /// Checks with a request that the store can grant locks, for a readiness probe. It takes no lock, and at most the connect timeout plus
+    /// Checks with a request that the store answers and takes writes, for a readiness probe. It takes no lock, and at most the connect timeout plus
     /// the command timeout.
     ///
-    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its [tables](Self::migrate).
+    /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its [tables](Self::migrate). A Redis that is out of memory,
+    /// or lacks the replicas for `replica_acks`, passes.
     ///
     /// # Errors
     ///
-    /// - [`LockError::Store`] with the reason why the store can't.
+    /// - [`LockError::Store`] with the reason.
     /// - [`LockError::ShuttingDown`] after [`shutdown`](Self::shutdown) has begun.
     ///
     /// # Cancel safety
@@ -51,9 +52,12 @@ impl LockManager {
     pub(super) fn connect_in_background(&self) -> Result<(), LockError> {
         let (store, breaker, key) = (self.store(), self.engine.admission().breaker.clone(), sample(0)?);
         task::spawn_on(self.engine.watchdog.ensure_running()?, async move {
-            if let Err(error) = store.connect().await {
-                breaker.record_key(&key, Some(&error));
-                events::not_connected(&error);
+            let Err(error) = store.connect().await else { return };
+            breaker.record_key(&key, Some(&error));
+            events::not_connected(&error);
+            // A store checks its server, and begins its upkeep, when it connects.
+            if breaker.recovery(&key.into()).await {
+                drop(store.connect().await);
             }
         });
         Ok(())

@@ -1,11 +1,10 @@
-use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use super::LocalQueue;
-use crate::admission::{Admission, Lane, Outage};
+use crate::admission::{Admission, Outage};
 use crate::clock::Time;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Terms;
@@ -124,28 +123,11 @@ async fn wait(
         }
     };
     let on_outage = |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
-    let mut waiting = store.wait(*locks.first()?, &report)?;
-    // The store's future sends a request only when it is polled. So it is polled only with a permit.
-    loop {
-        let permit = match admission.try_admit(&request.keys, Lane::Waiter) {
-            Some(permit) => permit,
-            None => Box::pin(admission.admit_when_up(&request.keys, Lane::Waiter, on_outage)).await,
-        };
-        asked.fetch_max(NOT_ADMITTED + 1, Ordering::AcqRel);
-        let until_idle = poll_fn(|cx| match waiting.as_mut().poll(cx) {
-            Poll::Pending if !is_asking.load(Ordering::Relaxed) => Poll::Ready(None),
-            polled => polled.map(Some),
-        });
-        if let Some(answer) = until_idle.await {
-            return Some(answer);
-        }
-        drop(permit);
-        next_poll().await;
-    }
-}
-
-/// Relies on another future to have registered the waker.
-async fn next_poll() {
-    let mut was_polled = false;
-    poll_fn(|_| if std::mem::replace(&mut was_polled, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    let waiting = store.wait(*locks.first()?, &report)?;
+    // From its first poll on, the store may know of the caller.
+    let waiting = pin!(async {
+        asked.store(NOT_ADMITTED + 1, Ordering::Release);
+        waiting.await
+    });
+    Some(admission.drive(&request.keys, waiting, &is_asking, on_outage).await)
 }

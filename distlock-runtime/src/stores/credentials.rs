@@ -5,9 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::store::{Boxed, StoreError};
+
+const OVERTIME: Duration = Duration::from_secs(30);
 
 /// A login, as the callback of [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
 #[derive(Clone)]
@@ -44,15 +46,14 @@ impl CredentialsProvider {
     /// Asks the callback. Its failures are transient, since it mostly asks another service.
     pub(super) async fn fetch(&self, connect_timeout: Duration) -> Result<Option<Credentials>, StoreError> {
         let Some(callback) = self.0.clone() else { return Ok(None) };
-        // A task contains a panic.
-        let mut task = JoinSet::new();
-        task.spawn(async move { callback().await });
+        // A task contains a panic. It also lets a slow callback finish, and fill its cache for the next connect.
+        let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move { callback().await }));
         // This ends before the caller's own timeout, whose error wouldn't name the callback.
-        let problem = match tokio::time::timeout(connect_timeout * 3 / 4, task.join_next()).await {
-            Ok(Some(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
-            Ok(Some(Ok(Err(error)))) => format!("failed: {error}"),
-            Ok(_) => "panicked".to_owned(),
-            Err(_) => format!("is too slow for the `connect_timeout` of {connect_timeout:?}"),
+        let problem = match timeout(connect_timeout * 3 / 4, task).await {
+            Ok(Ok(Ok(Ok(credentials)))) => return Ok(Some(credentials)),
+            Ok(Ok(Ok(Err(error)))) => format!("failed: {error}"),
+            Ok(Err(_)) => "panicked".to_owned(),
+            Ok(Ok(Err(_))) | Err(_) => format!("is too slow for the `connect_timeout` of {connect_timeout:?}"),
         };
         Err(StoreError::transient(format!("the `credentials` callback {problem}")))
     }

@@ -1,20 +1,21 @@
 //! Keeps the places of many idle waiters in a few requests. A waiter is woken only when it has to ask by itself.
 
+use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::pace::Pace;
+use super::pace::{FEW, Pace};
 use super::wakeups::{Wakeup, Wakeups};
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{Lock, OnWaitEvent, Refusal, StoreError, WaitEvent};
-
-/// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
-pub(super) const FEW: usize = 16;
 
 const BATCH: usize = 500;
 const TICK: Duration = Duration::from_millis(25);
@@ -93,28 +94,40 @@ impl Heartbeats {
         .await;
     }
 
-    /// Sends one batch at a time, so that a renewal never waits for more.
+    /// Each node has its own rounds, so that a silent one delays no other.
     pub(super) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
-        let _counted = self.senders.count();
+        let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
+        let (mut rounds, mut busy, mut by_node) =
+            (FuturesUnordered::new(), HashSet::new(), HashMap::<u64, Vec<_>>::new());
         loop {
-            if self.due().is_empty() {
+            if rounds.is_empty() && self.due().is_empty() {
                 self.added.notified().await;
             }
-            tokio::time::sleep(TICK).await;
-            let mut due: Vec<_> = self.take_due().into_iter().map(|idle| (store.node(idle.lock().key), idle)).collect();
-            due.sort_by_key(|(node, _)| *node);
-            for of_node in due.chunk_by(|a, b| a.0 == b.0) {
-                // After a failure, the waiters ask by themselves, under the lock manager's admission control.
-                let mut works = true;
-                for batch in of_node.chunks(BATCH) {
-                    let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
-                    let obstacles = if works { send(store, batch, extra).await } else { None };
-                    works = obstacles.is_some();
-                    let mut obstacles = obstacles.into_iter().flatten();
-                    for (_, idle) in batch {
-                        self.reschedule(idle, obstacles.next().flatten(), extra, wakeups);
-                    }
-                }
+            let tick = Instant::now() + TICK;
+            while let Ok(Some(node)) = timeout_at(tick, rounds.next()).await {
+                busy.remove(&node);
+            }
+            sleep_until(tick).await;
+            for idle in self.take_due() {
+                by_node.entry(store.node(idle.lock().key)).or_default().push(idle);
+            }
+            for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
+                rounds.push(self.round(store, due, wakeups).map(move |()| node));
+            }
+        }
+    }
+
+    /// Sends one batch at a time, so that a renewal never waits for more. After a failure, the waiters ask by themselves, under the lock
+    /// manager's admission control.
+    async fn round(&self, store: &impl SendHeartbeats, due: Vec<Arc<Idle>>, wakeups: &Wakeups) {
+        let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
+        let mut works = true;
+        for batch in due.chunks(BATCH) {
+            let obstacles = if works { send(store, batch, extra).await } else { None };
+            works = obstacles.is_some();
+            let mut obstacles = obstacles.into_iter().flatten();
+            for idle in batch {
+                self.reschedule(idle, obstacles.next().flatten(), extra, wakeups);
             }
         }
     }
@@ -139,10 +152,19 @@ impl Heartbeats {
     }
 }
 
+/// A sender that ends takes its rounds with it, and other lock managers may share the store.
+struct WakeAllOnDrop<'a>(&'a Wakeups);
+
+impl Drop for WakeAllOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.wake_up_to(usize::MAX);
+    }
+}
+
 /// Tries twice, because a stall of this process fails the request in flight.
-async fn send(store: &impl SendHeartbeats, batch: &[(u64, Arc<Idle>)], extra: Duration) -> Option<Obstacles> {
-    let timeout = batch.iter().map(|(_, idle)| idle.lock.timeout).max()?;
-    let locks: Vec<_> = batch.iter().map(|(_, idle)| Lock { timeout, ..idle.lock() }).collect();
+async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration) -> Option<Obstacles> {
+    let timeout = batch.iter().map(|idle| idle.lock.timeout).max()?;
+    let locks: Vec<_> = batch.iter().map(|idle| Lock { timeout, ..idle.lock() }).collect();
     match store.send(&locks, extra).await {
         Ok(obstacles) => Some(obstacles),
         Err(_) => store.send(&locks, extra).await.ok(),

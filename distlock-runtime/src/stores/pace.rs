@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::clock::Time;
 
+/// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
+pub(super) const FEW: usize = 16;
+
 /// The longest pause. The store passes over a waiter that has been silent for three times as long.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::heartbeats::{FEW, Heartbeats, SendHeartbeats};
-use super::pace::{Pace, UNHURRIED};
+use super::heartbeats::{Heartbeats, SendHeartbeats};
+use super::pace::{FEW, Pace, UNHURRIED};
 use super::wakeups::Wakeups;
 use crate::clock::Time;
 use crate::gauge::Gauge;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::heartbeats::FEW;
+use super::pace::FEW;
 use crate::store::StoreError;
 
 /// The pause after a subscription has failed.
@@ -81,7 +81,11 @@ impl Wakeups {
     /// A subscription begins. Callers may have missed a message before it. If they are many, their next heartbeat finds that out.
     pub(super) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
-        self.by_token().values().take(FEW).for_each(|notify| notify.notify_one());
+        self.wake_up_to(FEW);
+    }
+
+    pub(super) fn wake_up_to(&self, count: usize) {
+        self.by_token().values().take(count).for_each(|notify| notify.notify_one());
     }
 
     /// Wakes the caller that a lock was handed over to.

@@ -133,3 +133,32 @@ fn unpolled_calls_do_not_keep_their_slots() {
         start(locks.lock("k")).await.unwrap().unwrap();
     });
 }
+
+#[test]
+fn a_nested_result_is_saved_after_a_known_outage() {
+    with_slow_store(async |locks, store| {
+        let pay = || locks.lock("k").idempotent(ms(600_000));
+        let nested = pay().run(take_down(&locks, &store).map(Ok::<(), LockError>));
+        assert!(locks.lock("k").run(nested).await.unwrap_err().is_lost());
+        sleep(ms(5_000)).await;
+        store.pause(false);
+        sleep(ms(5_000)).await;
+        pay().run(hang()).await.unwrap();
+    });
+}
+
+/// Virtual time stands still while a task spins, so this counts polls.
+#[test]
+fn waiters_of_one_task_do_not_wake_each_other() {
+    with_slow_store(async |locks, _| {
+        let lock = |key: u32| locks.lock(key.to_string());
+        let _held = join_all((0..20).map(|key| lock(key).acquire())).await;
+        let (mut waiters, mut polls) = (join_all((0..20).map(|key| lock(key).wait(ms(2_000)).acquire())), 0);
+        let counted = std::future::poll_fn(|cx| {
+            polls += 1;
+            assert!(polls < 1_000);
+            waiters.poll_unpin(cx)
+        });
+        assert!(counted.await.into_iter().all(|outcome| outcome.unwrap_err().is_busy()));
+    });
+}

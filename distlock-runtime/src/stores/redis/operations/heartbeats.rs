@@ -1,13 +1,14 @@
 //! Keeps the places of idle waiters in their queues.
 
 use std::slice::from_ref;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::Value;
 
 use crate::store::{Lock, Refusal, StoreError};
 use crate::stores::heartbeats::Obstacles;
-use crate::stores::redis::protocol::errors::is_noscript;
+use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::scripts::{Eval, HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
 use crate::stores::redis::transport::connection::{Connection, timeout_of};
@@ -18,9 +19,9 @@ impl Connection {
         let command = |eval: Eval<'_>, locks: &[Lock<'_>]| {
             heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra)
         };
-        if !self.endpoint.in_cluster {
+        if !self.has_slots.load(Ordering::Relaxed) {
             match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
-                Err(error) if !error.is_transient() => {}
+                Err(error) if !error.is_transient() => self.has_slots.store(is_cross_slot(&error), Ordering::Relaxed),
                 answer => return Ok(self.obstacles(&answer?)),
             }
         }

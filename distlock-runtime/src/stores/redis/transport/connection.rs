@@ -54,6 +54,8 @@ pub(crate) struct Connection {
     pub(crate) link: Link,
     /// Whether the server has refused a command that it should know.
     pub(crate) refuses_native: AtomicBool,
+    /// Whether the server refuses a command with keys of several slots.
+    pub(crate) has_slots: AtomicBool,
     /// When the first command was sent that has had no answer since, in nanoseconds; 0 after an answer.
     silent_since: AtomicU64,
     opened: Time,
@@ -67,8 +69,8 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
         let (silent_since, opened, acks) = (AtomicU64::new(0), Time::now(), AckBatch::default());
-        let refuses_native = AtomicBool::new(false);
-        Connection { link, refuses_native, silent_since, opened, endpoint, asking: false, acks }
+        let (refuses_native, has_slots) = (AtomicBool::new(false), endpoint.in_cluster.into());
+        Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks }
     }
 
     /// The same connection, for a slot that another node of the cluster is moving to this one.

@@ -89,7 +89,7 @@ impl Connector {
     pub(crate) async fn watch(self) {
         match self.target {
             Target::Server(_) | Target::Node(_) => pending().await,
-            Target::Service(service) => service.watch(self.credentials).await,
+            Target::Service(service) => service.watch(self.credentials, self.connect_timeout).await,
         }
     }
 

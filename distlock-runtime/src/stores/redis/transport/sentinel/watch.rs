@@ -57,7 +57,7 @@ impl Primary {
 
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
-    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider) {
+    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider, connect_timeout: Duration) {
         let mut connections: Vec<Option<MultiplexedConnection>> = self.sentinels.iter().map(|_| None).collect();
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
@@ -77,7 +77,7 @@ impl Service {
             }
             // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
             // remembers a new one.
-            let Ok(login) = credentials.fetch(SEARCH).await else { continue };
+            let Ok(login) = credentials.fetch(connect_timeout).await else { continue };
             settled = match self.find(Instant::now() + SEARCH, login.as_ref()).await {
                 Ok(found) if found.primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
