@@ -64,7 +64,7 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     weak.lock("order:42").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// Rows of finished locks don't pile up, and their fencing tokens are never given again.
+/// Older processes clean with this function. Rows of finished locks don't pile up, and their fencing tokens are never given again.
 #[tokio::test]
 async fn old_rows_are_removed_and_fencing_tokens_go_on() {
     let database = Database::create().await;
@@ -180,4 +180,6 @@ async fn a_failed_migration_names_its_fix() {
     assert!(weak.migrate().await.unwrap_err().to_string().contains("CREATE on the schema"));
     database.run("CREATE TABLE distlock_results (key int)").await;
     assert!(weak.migrate().await.unwrap_err().to_string().contains("`distlock_results.key` has the type integer"));
+    database.run("ALTER TABLE distlock_results ALTER key TYPE text, ADD expires timestamptz").await;
+    assert!(weak.migrate().await.unwrap_err().to_string().contains("follows a missing column"));
 }

@@ -65,7 +65,7 @@ async fn calls_give_a_connection_up_for_the_watchdog() {
     database.run(&format!("ALTER ROLE {role} CONNECTION LIMIT 3")).await;
     let of_watchdog =
         format!("SELECT pid FROM pg_stat_activity WHERE usename = '{role}' ORDER BY backend_start OFFSET 1 LIMIT 1");
-    database.run(&format!("SELECT pg_terminate_backend(({of_watchdog}), 60000)")).await;
+    database.run(&format!("SELECT pg_terminate_backend(({of_watchdog}))")).await;
     drop(guard);
     // The bursts keep the other connections from timing out.
     eventually("the watchdog's release", async || {
@@ -75,10 +75,11 @@ async fn calls_give_a_connection_up_for_the_watchdog() {
     .await;
 }
 
+#[rstest::rstest]
 #[tokio::test]
-async fn blocked_releases_leave_a_connection_for_renewals() {
+async fn blocked_releases_leave_a_connection_for_renewals(#[values(-1, 8)] limit: i32) {
     let database = Database::create().await;
-    let (locks, other) = (locks(&database.url()).await, client(&database.url()).await);
+    let (locks, other) = (locks(&limited(&database, limit).await.0).await, client(&database.url()).await);
     let blocked = try_join_all((0..15).map(|key| locks.lock(key.to_string()).acquire())).await.unwrap();
     other.batch_execute("BEGIN; SELECT FROM distlock_locks FOR UPDATE").await.unwrap();
     drop(blocked);

@@ -29,14 +29,16 @@ async fn until_left(database: &Database, expected: &str) {
     eventually("the cleaning", async || database.query(left).await[0][0].as_deref() == Some(expected)).await;
 }
 
-/// Raises an error for each statement that deletes more than `most` results.
+/// Raises an error for each statement that deletes more than `most` rows.
 async fn limit_deletes(database: &Database, most: u32, code: &str) {
     let trigger = format!(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            IF count(*) > {most} FROM gone THEN RAISE 'refused with {code}' USING ERRCODE = '{code}'; END IF; RETURN NULL; END $$;
-        CREATE TRIGGER refuse AFTER DELETE ON distlock_results REFERENCING OLD TABLE AS gone EXECUTE FUNCTION refuse()"
+            IF count(*) > {most} FROM gone THEN RAISE 'refused with {code}' USING ERRCODE = '{code}'; END IF; RETURN NULL; END $$"
     );
     database.run(&trigger).await;
+    for table in ["locks", "callers", "results"] {
+        database.run(&format!("CREATE TRIGGER refuse AFTER DELETE ON distlock_{table} REFERENCING OLD TABLE AS gone EXECUTE FUNCTION refuse()")).await;
+    }
 }
 
 #[tokio::test]

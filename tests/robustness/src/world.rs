@@ -160,7 +160,8 @@ impl World {
 
     /// What each request for a lock has in it, and no other request.
     pub(crate) fn in_requests(&self) -> &'static str {
-        if self.postgres().is_some() { "distlock_" } else { "lock:" }
+        // A prepared statement has no SQL in it, but a token: a UUID of version 4.
+        if self.postgres().is_some() { "-4" } else { "lock:" }
     }
 
     pub(crate) fn note(&self, what: &str) {

@@ -76,27 +76,29 @@ impl<'a> Catalog<'a> {
 
     /// Adds the columns and constraints that a table lacks. Its statement has one in each indented line.
     fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>, StoreError> {
-        let (mut missing, mut constraints) = (Vec::new(), Vec::new());
+        let (mut missing, mut keys) = (Vec::new(), Vec::new());
         for line in
             statement.lines().filter_map(|line| line.strip_prefix("    ")).filter(|line| !line.starts_with("--"))
         {
             let line = line.trim_end_matches(',');
             let mut words = line.split(' ');
             let (Some(column), Some(kind)) = (words.next(), words.next()) else { continue };
+            let refuse = |problem| Err(StoreError::permanent(format!("`{table}.{column}` {problem}; {BEYOND_REPAIR}")));
             match self.details("column", &format!("{table}.{column}")).next() {
-                _ if ["PRIMARY", "UNIQUE"].contains(&column) => constraints.push(line.to_owned()),
+                _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
+                // Locks work without this index, and building it on a table in use would block them.
+                _ if column == "UNIQUE" && missing.is_empty() => {}
                 None => missing.push(line.to_owned()),
-                Some(found) if found != kind => {
-                    return Err(StoreError::permanent(format!(
-                        "`{table}.{column}` has the type {found}, not {kind}; {BEYOND_REPAIR}"
-                    )));
+                Some(found) if found != kind => return refuse(format!("has the type {found}, not {kind}")),
+                // A new column comes last, and the functions insert into the other tables by position.
+                Some(_) if !missing.is_empty() && table != "distlock_locks" => {
+                    return refuse("follows a missing column".to_owned());
                 }
-                Some(_) => constraints.extend(line.ends_with("PRIMARY KEY").then(|| format!("PRIMARY KEY ({column})"))),
+                Some(_) => keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})"))),
             }
         }
-        missing.extend(
-            constraints.into_iter().filter(|wanted| !self.details("constraint", table).any(|found| found == wanted)),
-        );
+        keys.retain(|columns| !self.details("unique", table).any(|index| index.contains(columns)));
+        missing.extend(keys.iter().map(|columns| format!("PRIMARY KEY {columns}")));
         Ok(missing.iter().map(|part| format!("ALTER TABLE public.{table} ADD {part}")).collect())
     }
 

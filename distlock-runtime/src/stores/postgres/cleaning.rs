@@ -20,6 +20,9 @@ const PERIOD: Duration = Duration::from_secs(600);
 /// The most rows of one statement. Calls for their keys wait for it.
 const BATCH: i64 = 1_000;
 
+/// After a slower batch, the next ones are smaller. Releases and heartbeats may be waiting for the connection.
+const SLOW: Duration = Duration::from_millis(250);
+
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cleans periodically, and when `due` is notified: at the start, because a process may not live for a whole period.
@@ -75,7 +78,7 @@ impl Sweep {
             Err(error)
                 if self.limit > 1 && db_error(&error).is_some_and(|said| said.code() == &SqlState::QUERY_CANCELED) =>
             {
-                self.limit /= 10;
+                self.limit = (self.limit / 10).max(1);
                 return Ok(true);
             }
             rows => rows?,
@@ -86,6 +89,9 @@ impl Sweep {
             return Ok(std::mem::take(&mut self.wraps));
         }
         self.cursor = row.get("cursor")?;
+        if begin.elapsed() > SLOW && self.limit > BATCH / 10 {
+            self.limit /= 2;
+        }
         // Cleaning gets half the time of one connection, and less while it finds nothing.
         sleep(begin.elapsed() * if row.get("deleted")? == Some(0_i64) { 10 } else { 1 }).await;
         Ok(true)

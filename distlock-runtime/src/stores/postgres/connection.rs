@@ -16,6 +16,7 @@ use tokio::sync::OnceCell;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, Statement};
@@ -269,8 +270,11 @@ impl Connection {
 
     /// Explains an error. It may be about this connection, or have left a transaction open, so a new one is the safe choice.
     fn close_after(&self, error: Error) -> StoreError {
-        self.driver.abort();
-        self.is_busy.store(true, Ordering::Relaxed);
+        // These are about one statement. A full server might not give the connection back.
+        if !matches!(error.code(), Some(&(SqlState::QUERY_CANCELED | SqlState::UNDEFINED_TABLE))) {
+            self.driver.abort();
+            self.is_busy.store(true, Ordering::Relaxed);
+        }
         explain(error, &self.address)
     }
 }

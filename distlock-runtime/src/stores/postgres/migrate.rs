@@ -18,10 +18,13 @@ const VERSION: u32 = 1;
 /// For how long a migration may wait for others.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The application's timeouts don't apply. While a repair waits for a table, renewals queue behind it, so it soon gives up.
+/// The application's timeouts don't apply.
 const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
-                     SET LOCAL idle_in_transaction_session_timeout = '30s'; \
-                     SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
+                     SET LOCAL idle_in_transaction_session_timeout = '30s'";
+
+/// While a repair waits for a table, renewals queue behind it, so it soon gives up. On PostgreSQL 12, a new `statement_timeout` counts only
+/// from the next request on.
+const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('distlock')); SET LOCAL lock_timeout = '1500ms'";
 
 /// Returns the SQL that creates the tables and functions of distlock in a schema, for those who keep migrations of their own.
 ///
@@ -62,6 +65,7 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
     // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.
     connection.is_reusable = false;
     connection.run(BEGIN, TIMEOUT).await?;
+    connection.run(LOCK, TIMEOUT).await?;
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
     let create = if catalog.has_schema() { String::new() } else { format!("CREATE SCHEMA {};", quoted(schema, '"')) };
     let repairs = in_schema(&catalog.repairs(SCHEMA, VERSION, functions)?.join(";\n"), schema);

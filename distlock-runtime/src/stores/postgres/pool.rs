@@ -1,13 +1,15 @@
 //! The connections of one Tokio runtime.
 
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::connection::Connection;
+use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 
 /// After this time, an idle connection is closed, unless it is the pool's last.
@@ -20,6 +22,12 @@ pub(super) struct Pool {
     pub(super) unreserved: Option<Arc<Semaphore>>,
     /// The connections that are open or being opened.
     pub(super) connections: Gauge,
+    /// While the pool may not grow, it has more slots than connections. This keeps their holders in FIFO order.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(super) returned: Notify,
+    /// Until when the pool doesn't grow, in nanoseconds.
+    backoff: AtomicU64,
+    owes_one: AtomicBool,
     /// The last one is used first, so that the others can time out.
     idle: Mutex<Vec<(Arc<Open>, Instant)>>,
 }
@@ -43,7 +51,16 @@ impl Pool {
     pub(super) fn new(size: usize, reserves_one: bool) -> Pool {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         let unreserved = reserves_one.then(|| semaphore(size - 1));
-        Pool { slots: semaphore(size), unreserved, connections: Gauge::default(), idle: Mutex::default() }
+        Pool {
+            slots: semaphore(size),
+            unreserved,
+            connections: Gauge::default(),
+            turn: tokio::sync::Mutex::default(),
+            returned: Notify::new(),
+            backoff: 0.into(),
+            owes_one: false.into(),
+            idle: Mutex::default(),
+        }
     }
 
     pub(super) fn lend(self: &Arc<Self>, open: Arc<Open>, slot: OwnedSemaphorePermit) -> Pooled {
@@ -70,17 +87,18 @@ impl Pool {
         idle.drain(..old.min(spare));
     }
 
-    /// Closes a connection as soon as one is idle, unless it is the last. Returns whether it did.
-    pub(super) async fn close_one(&self) -> bool {
-        while self.connections.get() > 1 {
-            let slot = self.slots.acquire().await;
-            if self.connections.get() > 1 && self.idle().pop().is_some() {
-                return true;
-            }
-            drop(slot);
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        false
+    /// Stops growing for a while.
+    pub(super) fn back_off(&self, time: Duration) {
+        self.backoff.store(Time::now().saturating_add(time).as_nanos(), Ordering::Relaxed);
+    }
+
+    pub(super) fn may_grow(&self) -> bool {
+        self.connections.get() == 0 || Time::now().as_nanos() >= self.backoff.load(Ordering::Relaxed)
+    }
+
+    /// Closes an idle connection, or else the next one that returns.
+    pub(super) fn close_one(&self) {
+        self.owes_one.store(self.idle().pop().is_none(), Ordering::Relaxed);
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(Arc<Open>, Instant)>> {
@@ -98,8 +116,9 @@ impl Deref for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        if self.is_reusable {
+        if !self.pool.owes_one.swap(false, Ordering::Relaxed) && self.is_reusable {
             self.pool.idle().push((self.open.clone(), Instant::now()));
+            self.pool.returned.notify_waiters();
         }
     }
 }

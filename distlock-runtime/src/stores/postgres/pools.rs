@@ -1,6 +1,7 @@
 //! The connections of a store: a pool for each Tokio runtime that asks. If a runtime is blocked or ends, the others go on.
 //!
-//! If the server refuses a connection, the pools stop growing for a while, and requests queue for the open connections.
+//! If the server refuses a connection, that pool stops growing for a while, and requests queue for its open connections. For a pool
+//! without any, and for a renewal that has waited, another pool gives one up.
 
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
@@ -20,8 +21,11 @@ use crate::store::StoreError;
 use crate::stores::wakeups::Wakeups;
 use crate::task;
 
-/// For how long the pools don't grow after a refusal.
+/// For how long a pool doesn't grow after the server's limit was reached.
 const BACKOFF: Duration = Duration::from_secs(3);
+
+/// How long a renewal queues before it insists on a new connection.
+const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
 
 /// How often idle connections are looked at.
 const UPKEEP: Duration = Duration::from_secs(2);
@@ -34,8 +38,8 @@ pub(super) struct Pools {
     pub(super) size: usize,
     wakeups: Arc<Wakeups>,
     by_runtime: RwLock<Vec<OfRuntime>>,
-    /// Until when only a pool without any connection opens one.
-    backoff: watch::Sender<Option<Instant>>,
+    /// The listener for notifications subscribes to this. Waiters can do without it.
+    pub(super) evict_listener: watch::Sender<()>,
 }
 
 struct OfRuntime {
@@ -59,7 +63,7 @@ impl Pools {
             size,
             wakeups,
             by_runtime: RwLock::default(),
-            backoff: watch::Sender::default(),
+            evict_listener: watch::Sender::default(),
         }
     }
 
@@ -89,31 +93,62 @@ impl Pools {
     /// If the future is dropped while it connects, that goes on, and the next caller gets the connection.
     pub(super) async fn get(&self, purpose: Purpose) -> Result<Pooled, StoreError> {
         let (pool, deadline) = (self.pool()?, Instant::now() + self.target.connect_timeout);
-        let busy =
-            || StoreError::transient(format!("all connections to {} are busy; see `pool_size`", self.target.address()));
         let unreserved = match pool.unreserved.as_ref().filter(|_| purpose != Purpose::Renewal) {
-            Some(unreserved) => Some(take(unreserved, deadline).await.ok_or_else(busy)?),
+            Some(unreserved) => Some(take(unreserved, deadline).await.ok_or_else(|| self.busy())?),
             None => None,
         };
-        let mut refusal = None;
-        let mut pooled = loop {
-            let Some(slot) = take(&pool.slots, deadline).await else { return Err(refusal.unwrap_or_else(busy)) };
-            if let Some(open) = pool.reuse().await {
-                break pool.lend(open, slot);
-            }
-            let backoff = *self.backoff.borrow();
-            if let Some(until) = backoff.filter(|until| Instant::now() < *until && pool.connections.get() > 0) {
-                self.set_aside(slot, until);
-                continue;
-            }
-            match self.open(&pool, slot).await {
-                Ok(pooled) => break pooled,
-                Err(error) if Box::pin(self.has_alternative(&pool, &error, deadline)).await => refusal = Some(error),
-                Err(error) => return Err(error),
-            }
+        let slot = take(&pool.slots, deadline).await.ok_or_else(|| self.busy())?;
+        let idle = if pool.may_grow() { pool.reuse().await } else { None };
+        let mut pooled = match idle {
+            Some(open) => pool.lend(open, slot),
+            None => Box::pin(self.open_or_queue(&pool, slot, purpose, deadline)).await?,
         };
         pooled.unreserved = unreserved;
         Ok(pooled)
+    }
+
+    async fn open_or_queue(
+        &self,
+        pool: &Arc<Pool>,
+        mut slot: OwnedSemaphorePermit,
+        purpose: Purpose,
+        deadline: Instant,
+    ) -> Result<Pooled, StoreError> {
+        let (mut turn, mut is_urgent, mut failure) = (None, false, None);
+        loop {
+            if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
+                let Ok(ours) = timeout_at(deadline, pool.turn.lock()).await else { break };
+                turn = Some(ours);
+            }
+            let returned = pool.returned.notified();
+            if let Some(open) = pool.reuse().await {
+                return Ok(pool.lend(open, slot));
+            }
+            if is_urgent || pool.may_grow() {
+                drop(turn.take());
+                let error;
+                (error, slot) = match self.open(pool, slot).await? {
+                    Ok(pooled) => return Ok(pooled),
+                    Err(failed) => failed,
+                };
+                let is_empty = pool.connections.get() == 0;
+                is_urgent = (is_urgent || is_empty) && is_connection_limit(&error) && self.make_room(pool).await;
+                if is_empty && !is_urgent {
+                    return Err(error);
+                }
+                failure = Some(error);
+            } else {
+                is_urgent = timeout(RENEWAL_PATIENCE, returned).await.is_err() && purpose == Purpose::Renewal;
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        Err(failure.unwrap_or_else(|| self.busy()))
+    }
+
+    fn busy(&self) -> StoreError {
+        StoreError::transient(format!("all connections to {} are busy; see `pool_size`", self.target.address()))
     }
 
     /// Runs on the watchdog. It replaces a closed connection before others can take the server's last one.
@@ -126,39 +161,45 @@ impl Pools {
         }
     }
 
-    async fn open(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Result<Pooled, StoreError> {
-        let (target, wakeups, backoff) = (self.target.clone(), self.wakeups.clone(), self.backoff.clone());
+    /// If the connect fails, the slot comes back.
+    async fn open(
+        &self,
+        pool: &Arc<Pool>,
+        slot: OwnedSemaphorePermit,
+    ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>, StoreError> {
+        let (target, wakeups) = (self.target.clone(), self.wakeups.clone());
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
-            let connection = target.connect(&wakeups).await;
-            backoff.send_replace(connection.is_err().then(|| Instant::now() + BACKOFF));
-            Ok(pool.lend(Arc::new(Open { connection: connection?, _counted: counted }), slot))
+            match target.connect(&wakeups).await {
+                Ok(connection) => Ok(pool.lend(Arc::new(Open { connection, _counted: counted }), slot)),
+                Err(error) => {
+                    drop(counted);
+                    pool.back_off(if is_connection_limit(&error) { BACKOFF } else { BACKOFF / 6 });
+                    Err((error, slot))
+                }
+            }
         });
-        opening.await.map_err(|_| StoreError::transient("the runtime ended while it was connecting"))?
+        opening.await.map_err(|_| StoreError::transient("the runtime ended while it was connecting"))
     }
 
-    /// Takes a slot that has no connection out of use, so that its caller can queue for one that has.
-    fn set_aside(&self, slot: OwnedSemaphorePermit, until: Instant) {
-        let mut backoff = self.backoff.subscribe();
-        tokio::spawn(async move {
-            drop(timeout_at(until, backoff.wait_for(Option::is_none)).await);
-            drop(slot);
-        });
-    }
-
-    /// Whether a request can go on after a failed connect: its pool has other connections, or another pool gives one up.
-    async fn has_alternative(&self, pool: &Pool, error: &StoreError, deadline: Instant) -> bool {
-        if pool.connections.get() > 0 || !is_connection_limit(error) {
-            return pool.connections.get() > 0 && Instant::now() < deadline;
+    /// Has another pool close a spare connection, or else the listener its own. Returns whether there was one.
+    async fn make_room(&self, needy: &Arc<Pool>) -> bool {
+        match self.largest_other(needy).filter(|pool| pool.connections.get() > 1) {
+            Some(donor) => {
+                donor.back_off(BACKOFF);
+                donor.close_one();
+            }
+            None if self.evict_listener.send(()).is_ok() => {}
+            None => return false,
         }
-        let Some(largest) = self.largest() else { return false };
-        timeout_at(deadline, largest.close_one()).await == Ok(true)
-            && timeout_at(deadline, sleep(CLOSING)).await.is_ok()
+        sleep(CLOSING).await;
+        true
     }
 
-    fn largest(&self) -> Option<Arc<Pool>> {
+    fn largest_other(&self, than: &Arc<Pool>) -> Option<Arc<Pool>> {
         let pools = self.by_runtime.read().unwrap_or_else(PoisonError::into_inner);
-        pools.iter().filter_map(|known| known.pool.upgrade()).max_by_key(|pool| pool.connections.get())
+        let others = pools.iter().filter_map(|known| known.pool.upgrade()).filter(|pool| !Arc::ptr_eq(pool, than));
+        others.max_by_key(|pool| pool.connections.get())
     }
 
     fn pool(&self) -> Result<Arc<Pool>, StoreError> {

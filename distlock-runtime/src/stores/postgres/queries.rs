@@ -10,7 +10,7 @@ const FLAG: Type = Type::BOOL;
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 10;
+pub(super) const COUNT: usize = 9;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
@@ -45,7 +45,6 @@ pub(super) struct Queries {
     pub(super) fence: Query,
     pub(super) result: Query,
     pub(super) forget: Query,
-    pub(super) notify: Query,
     pub(super) poll: Query,
     pub(super) heartbeat: Query,
 }
@@ -81,7 +80,6 @@ impl Queries {
                 "DELETE FROM public.distlock_results WHERE key = $1 RETURNING expires > clock_timestamp()",
                 &[TEXT],
             ),
-            notify: query("SELECT pg_notify('distlock', $1)", &[TEXT]),
             poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
             heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
         }
@@ -94,10 +92,9 @@ mod tests {
 
     #[test]
     fn a_connection_has_a_place_for_each_prepared_query() {
-        let Queries {
-            acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify, ..
-        } = Queries::new("public");
-        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, notify];
+        let Queries { acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, .. } =
+            Queries::new("public");
+        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget];
         assert!(all.iter().map(|query| query.number).eq((0..COUNT).map(Some)));
     }
 }

@@ -169,11 +169,6 @@ impl PostgresStore {
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
         !self.in_doubt.is_empty() && locks.iter().any(|lock| self.in_doubt.change(lock, |note| note.is_some()))
     }
-
-    async fn begin_upkeep(&self) {
-        self.checks.run(&self.pools, &self.schema).await;
-        self.cleaning_is_due.notify_one();
-    }
 }
 
 impl SendHeartbeats for PostgresStore {
@@ -255,7 +250,7 @@ impl Store for PostgresStore {
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(async {
             migrate(&self.pools, &self.schema).await?;
-            self.begin_upkeep().await;
+            self.checks.run(&self.pools, &self.schema).await;
             Ok(())
         })
     }
@@ -264,7 +259,8 @@ impl Store for PostgresStore {
         Box::pin(async {
             drop(self.pools.get(Purpose::Other).await?);
             if task::is_watchdog() {
-                self.begin_upkeep().await;
+                self.checks.run(&self.pools, &self.schema).await;
+                self.cleaning_is_due.notify_one();
             }
             Ok(())
         })
@@ -322,7 +318,7 @@ impl Store for PostgresStore {
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
         let wakeups = &self.waiters.wakeups;
-        let subscription = wakeups.keep(|| subscribe(&self.pools, &self.queries.notify, wakeups));
+        let subscription = wakeups.keep(|| subscribe(&self.pools, wakeups));
         let cleaning = cleaning::run(&self.pools, &self.schema, &self.cleaning_is_due);
         Box::pin(
             join4(subscription, self.waiters.send_heartbeats(self), cleaning, self.pools.stay_connected()).map(drop),
