@@ -17,7 +17,7 @@ use super::lanes::Lanes;
 use crate::clock::Time;
 use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
-use crate::store::{Lock, Store, StoreError};
+use crate::store::{Lock, Released, Store, StoreError};
 use crate::task;
 
 /// For how long a shard must fail to be down. A closed connection is replaced faster.
@@ -80,6 +80,13 @@ impl Breaker {
             // A refusal of several keys may have reached only some of their shards.
             None if keys.len() > 1 => {}
             None => self.record_key(keys.first(), None),
+        }
+    }
+
+    /// A store may know without a request that a lock isn't held.
+    pub(crate) fn record_release(self: &Arc<Self>, keys: &Keys, answer: Result<&Released, &StoreError>) {
+        if !matches!(answer, Ok(Released { held: false, .. })) {
+            self.record(keys, answer.err());
         }
     }
 

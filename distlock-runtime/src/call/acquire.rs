@@ -21,20 +21,26 @@ use crate::{LockError, events};
 /// # Cancel safety
 ///
 /// If the future is dropped, the watchdog releases what a request has left in the store.
-pub(super) async fn acquire(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, NoLock> {
+pub(super) fn acquire(
+    engine: Arc<Engine>,
+    acquisition: Acquisition,
+) -> impl Future<Output = Result<LockGuard, NoLock>> {
     let came_in_time = engine.ensure_open().is_ok();
-    let search = Search::begin(acquisition.reporter());
-    // Box the rare paths to keep the future small.
-    let nested = NestedCall::of(&engine, &acquisition.request).map(|call| Box::pin(reenter(engine.clone(), call)));
-    let found = match nested {
-        Some(nested) => nested.await,
-        None => find(engine, &acquisition).await,
-    };
-    end(search, &found);
-    if let (Err(NoLock::Failed(error @ LockError::ShuttingDown)), false) = (&found, came_in_time) {
-        events::not_run(acquisition.request.context.function, error);
+    // An async function would store its arguments twice.
+    async move {
+        let search = Search::begin(acquisition.reporter());
+        // Box the rare paths to keep the future small.
+        let nested = NestedCall::of(&engine, &acquisition.request).map(|call| Box::pin(reenter(engine.clone(), call)));
+        let found = match nested {
+            Some(nested) => nested.await,
+            None => find(engine, &acquisition).await,
+        };
+        end(search, &found);
+        if let (Err(NoLock::Failed(error @ LockError::ShuttingDown)), false) = (&found, came_in_time) {
+            events::not_run(acquisition.request.context.function, error);
+        }
+        found
     }
-    found
 }
 
 /// The same for a guard. It could outlive the lock of the calling function, and so it never uses that.

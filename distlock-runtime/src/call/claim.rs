@@ -64,28 +64,31 @@ impl Claim {
     }
 
     /// The same, if less time is left for an answer.
-    pub(super) async fn ask_within(
+    pub(super) fn ask_within(
         &mut self,
         admitted: Admitted,
         timeout: Duration,
         next_try: Option<Duration>,
-    ) -> Result<Lease, Refused> {
+    ) -> impl Future<Output = Result<Lease, Refused>> {
         self.acquisition.request.context.count_attempt();
-        let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
-        // This looks before the request is sent: when the refusal comes, the release may have ended.
-        let mut pending = self.engine.watchdog.pending_release(&self.acquisition.request.keys);
-        if self.engine.store.may_overtake()
-            && let Some(last) = pending.take()
-        {
-            Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
-        }
-        match (self.ask_once(timeout, next_try).await, pending) {
-            // A call that goes on to the queue gets the lock there.
-            (Err(Refused::Held(_)), Some(last)) if next_try != Some(Duration::ZERO) => {
+        // An async function would store its arguments twice.
+        async move {
+            let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
+            // This looks before the request is sent: when the refusal comes, the release may have ended.
+            let mut pending = self.engine.watchdog.pending_release(&self.acquisition.request.keys);
+            if self.engine.store.may_overtake()
+                && let Some(last) = pending.take()
+            {
                 Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
-                self.ask_once(timeout, next_try).await
             }
-            (answer, _) => answer,
+            match (self.ask_once(timeout, next_try).await, pending) {
+                // A call that goes on to the queue gets the lock there.
+                (Err(Refused::Held(_)), Some(last)) if next_try != Some(Duration::ZERO) => {
+                    Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
+                    self.ask_once(timeout, next_try).await
+                }
+                (answer, _) => answer,
+            }
         }
     }
 

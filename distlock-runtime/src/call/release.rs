@@ -25,7 +25,10 @@ impl NotReleased {
 /// Reports what came of a release. If a request for the lock may still be on its way, the watchdog releases the lock again later.
 pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, StoreError>) -> Result<(), NotReleased> {
     let acquisition = lease.acquisition();
-    engine.admission().breaker.record(&acquisition.request.keys, answer.as_ref().err());
+    engine
+        .admission()
+        .breaker
+        .record_release(&acquisition.request.keys, answer.as_ref().map(|outcome| &outcome.released));
     let Outcome { released, lost_key, .. } = answer.map_err(|error| {
         acquisition.reporter().release_failed(&error);
         NotReleased::Failed(error)

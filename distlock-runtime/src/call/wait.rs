@@ -78,7 +78,7 @@ async fn wait_at_front(
         Some(HandOver::StoreWait(waiting, parked)) => {
             let is_ours = parked.take().is_some();
             if is_ours && waiting.suits(request) {
-                at_front.waiting = Some(waiting);
+                at_front.waiting = Some(Box::new(waiting));
             }
         }
         None => {}
@@ -106,13 +106,13 @@ async fn wait_at_front(
 /// What a caller has at the front of the queue. If it's dropped, the next caller goes on with the wait.
 struct AtFront {
     front: Option<Front>,
-    waiting: Option<StoreWait>,
+    waiting: Option<Box<StoreWait>>,
 }
 
 impl Drop for AtFront {
     fn drop(&mut self) {
         if let (Some(front), Some(waiting)) = (self.front.take(), self.waiting.take()) {
-            front.leave_place(waiting);
+            front.leave_place(*waiting);
         }
     }
 }
@@ -149,7 +149,7 @@ async fn wait_in_store(
     let request = &acquisition.request;
     loop {
         let (store, watchdog) = (engine.store.clone(), engine.watchdog.clone());
-        let new = || StoreWait::new(store, watchdog, Acquisition::waiting(request.clone()), queue);
+        let new = || Box::new(StoreWait::new(store, watchdog, Acquisition::waiting(request.clone()), queue));
         let waiting = at_front.waiting.get_or_insert_with(new);
         let grant = match wait_visibly(engine, Some(queue), until, &mut *waiting).await? {
             Some(Some(Err(error))) if error.is_unsettled() => {
@@ -163,15 +163,15 @@ async fn wait_in_store(
                 Err(refused) => {
                     // The next caller must not go on with a future that has ended.
                     let ended = at_front.waiting.take();
-                    if let Refused::Done(_) = refused {
+                    if let (Refused::Done(_), Some(ended)) = (&refused, ended) {
                         // Nothing is left in the store.
-                        ended.into_iter().for_each(StoreWait::forget);
+                        ended.forget();
                     }
                     return Ok(Waited::Refused(refused));
                 }
             },
             Some(None) => {
-                at_front.waiting.take().into_iter().for_each(StoreWait::forget);
+                at_front.waiting.take().into_iter().for_each(|waiting| waiting.forget());
                 return Ok(Waited::NoQueue);
             }
             None => return Ok(Waited::Refused(last_heard(engine, queue))),

@@ -98,7 +98,7 @@ impl Releases {
         let timeout = acquisition.request.terms.command_timeout;
         let released = release(&*store, &acquisition, timeout).await;
         let answer = released.map(|outcome| outcome.released);
-        self.shared.admission.breaker.record(&acquisition.request.keys, answer.as_ref().err());
+        self.shared.admission.breaker.record_release(&acquisition.request.keys, answer.as_ref());
         let is_given_up = self.settle(answer.as_ref().copied());
         match answer {
             _ if is_reported => {}
