@@ -19,7 +19,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     columns: &[
         "last bad call, s after the return",
         "bad calls from 2 s after it",
-        "slowest of those, ms",
+        "slowest call from then on, ms",
         "all failed calls",
         "`Busy`",
         "log lines",
