@@ -14,6 +14,7 @@ mod shared;
 mod schedule;
 mod leftover;
 mod pending;
+mod unsaved;
 mod transaction;
 mod weak;
 

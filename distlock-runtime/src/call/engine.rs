@@ -201,6 +201,7 @@ impl Engine {
         }
         // Until then, results may still be saved.
         self.wait_for(until.saturating_since(Time::now()).max(GRACE), self.watchdog.settled()).await;
+        self.watchdog.report_unsaved_results();
     }
 
     /// Returns whether the event has happened in time.

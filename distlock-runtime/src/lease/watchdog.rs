@@ -5,8 +5,7 @@
 //! go on: it may block that, starve it or end it.
 
 use std::pin::pin;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -19,6 +18,7 @@ use super::leftover::Leftover;
 use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
+use super::unsaved::UnsavedResults;
 use super::{Lease, Progress, thread};
 use crate::admission::Admission;
 use crate::clock::Time;
@@ -36,8 +36,7 @@ pub(crate) struct Watchdog {
     /// The process that has the thread. A fork of it doesn't.
     process: u32,
     runtime: io::Result<Handle>,
-    /// The results that are still to be saved. A release that is under way keeps each of them.
-    unsaved: Mutex<Vec<Weak<CallResult>>>,
+    unsaved: UnsavedResults,
     pending: Arc<PendingReleases>,
 }
 
@@ -46,7 +45,13 @@ impl Watchdog {
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
         let runtime = thread::start(shared.clone()).inspect(|runtime| shared.admission.run_on(runtime));
-        Watchdog { shared, process: std::process::id(), runtime, unsaved: Mutex::default(), pending: Arc::default() }
+        Watchdog {
+            shared,
+            process: std::process::id(),
+            runtime,
+            unsaved: UnsavedResults::default(),
+            pending: Arc::default(),
+        }
     }
 
     pub(crate) fn admission(&self) -> &Arc<Admission> {
@@ -154,24 +159,18 @@ impl Watchdog {
 
     /// Releases locks that are held, or that a request without an answer may have set. If the call has a result, that is saved first.
     pub(crate) fn release(&self, acquisition: Acquisition) {
-        self.keep_result(&acquisition);
+        self.unsaved.add(&acquisition);
         self.shared.release(Leftover::new(acquisition), Time::now());
     }
 
     /// The result of a call of this process that isn't saved yet.
     pub(crate) fn unsaved_result(&self, key: &Key) -> Option<Arc<str>> {
-        let unsaved = self.unsaved.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_wanted = |result: &Arc<CallResult>| result.key == *key && !result.is_settled.load(Ordering::Acquire);
-        let result = unsaved.iter().filter_map(Weak::upgrade).find(is_wanted)?;
-        Some(result.text.clone())
+        self.unsaved.find(key)
     }
 
-    fn keep_result(&self, acquisition: &Acquisition) {
-        if let Some(result) = acquisition.result() {
-            let mut unsaved = self.unsaved.lock().unwrap_or_else(PoisonError::into_inner);
-            unsaved.retain(|result| result.strong_count() > 0);
-            unsaved.push(Arc::downgrade(result));
-        }
+    /// Ends a shutdown. The process may exit now, and then these results are lost.
+    pub(crate) fn report_unsaved_results(&self) {
+        self.unsaved.report();
     }
 
     /// Releases locks once more that were released while a request for them may still have been on its way.
@@ -185,7 +184,7 @@ impl Watchdog {
     pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
         let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
         let acquisition = root.acquisition().saving(Some(result));
-        self.keep_result(&acquisition);
+        self.unsaved.add(&acquisition);
         self.shared.release(Leftover::while_held(acquisition, root.retain(), saved), Time::now());
         if let Either::Left((Ok(false), _)) = select(answer, pin!(lease.lost())).await {
             root.lose(LostReason::Gone, 0);

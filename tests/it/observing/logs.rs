@@ -7,7 +7,7 @@ use harness::eventually::eventually;
 use harness::server::Server;
 use tracing::Level;
 
-use crate::calls::{Body, Call, SHORT, brisk, hold};
+use crate::calls::{Body, Call, FOR_EVER, SHORT, brisk, hold};
 use crate::events::{listen, seen_with, tells, told};
 use crate::fixture::connect;
 
@@ -95,4 +95,18 @@ async fn an_outage_takes_a_few_lines() {
     assert!(warnings("calls wait for it") == 1 && warnings("") < 30, "{} lines", warnings(""));
     server.relaunch().await;
     eventually("the end to be logged", async || !seen_with(Level::INFO, &server.address()).is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
+    listen();
+    let store = TestStore::new();
+    let locks = LockManager::builder().store(store.clone()).ttl(FOR_EVER).build().await.unwrap();
+    let work = async {
+        store.fail(u32::MAX);
+        Ok::<_, LockError>(())
+    };
+    locks.lock("logs:unsaved").idempotent(FOR_EVER).run(work).await.unwrap();
+    locks.shutdown(std::time::Duration::ZERO).await;
+    assert!(matches!(&told("logs:unsaved", "not saved")[..], [only] if only.level == Level::ERROR));
 }

@@ -1,0 +1,59 @@
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use crate::events::Reporter;
+use crate::key::Key;
+use crate::request::{Acquisition, CallResult, Request};
+use crate::token::Token;
+
+/// The results that are still to be saved. A release that is under way owns each of them.
+#[derive(Default)]
+pub(super) struct UnsavedResults(Mutex<Vec<Unsaved>>);
+
+struct Unsaved {
+    result: Weak<CallResult>,
+    request: Weak<Request>,
+    token: Token,
+}
+
+impl UnsavedResults {
+    pub(super) fn add(&self, acquisition: &Acquisition) {
+        if let Some(result) = acquisition.result().map(Arc::downgrade) {
+            let mut all = self.lock();
+            all.retain(|unsaved| unsaved.result.strong_count() > 0);
+            all.push(Unsaved {
+                result,
+                request: Arc::downgrade(&acquisition.request),
+                token: *acquisition.reporter().token,
+            });
+        }
+    }
+
+    pub(super) fn find(&self, key: &Key) -> Option<Arc<str>> {
+        self.lock()
+            .iter()
+            .filter_map(Unsaved::result)
+            .find(|result| result.key == *key)
+            .map(|result| result.text.clone())
+    }
+
+    pub(super) fn report(&self) {
+        let all = std::mem::take(&mut *self.lock());
+        for unsaved in all {
+            if let Some(acquisition) = unsaved.result().and(unsaved.request.upgrade()).map(Acquisition::new) {
+                let why = "the store didn't accept it before the shutdown; once this process ends, the next call runs the function again";
+                Reporter { token: &unsaved.token, ..acquisition.reporter() }.not_saved(why);
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Unsaved>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Unsaved {
+    fn result(&self) -> Option<Arc<CallResult>> {
+        self.result.upgrade().filter(|result| !result.is_settled.load(Ordering::Acquire))
+    }
+}
