@@ -57,7 +57,13 @@ impl Parameter<'_> {
         if self.may_be_secret {
             return invalid("url", format!("it has an unknown parameter; remove it, or {ENCODE}"));
         }
-        invalid("url", format!("its parameter `{:.64}` is not supported; remove it", self.name))
+        // Without these, the locks would be elsewhere.
+        let fix = match self.name {
+            "db" | "database" => "write the database into the path, after the host",
+            "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
+            _ => "correct or remove it, see docs/reference/urls.md",
+        };
+        invalid("url", format!("its parameter `{:.64}` is not supported; {fix}", self.name))
     }
 }
 

@@ -16,6 +16,7 @@ use crate::fixture::builder;
 #[case("postgres://localhost/?sslrootcert=/no/such/file", "`sslrootcert` must be a readable file")]
 #[case("postgres://localhost/?sslcert=/etc/hostname", "belong together")]
 #[case("postgres://localhost/?colour=green", "colour")]
+#[case("postgres://localhost/?currentSchema=shop", "`schema=`")]
 #[case("postgre://localhost/", "`postgres://`")]
 #[tokio::test]
 async fn a_url_with_a_mistake_is_refused(#[case] url: &str, #[case] expected: &str) {

@@ -92,7 +92,7 @@ impl<'a> Catalog<'a> {
                 Some(found) if found != kind => return refuse(format!("has the type {found}, not {kind}")),
                 // A new column comes last, and the functions insert into the other tables by position.
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
-                    return refuse("follows a missing column".to_owned());
+                    return refuse(format!("follows a missing column ({})", missing.join(", ")));
                 }
                 Some(_) => keys.extend(line.ends_with("PRIMARY KEY").then(|| format!("({column})"))),
             }

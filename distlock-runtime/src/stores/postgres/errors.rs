@@ -34,7 +34,8 @@ pub(super) fn explain_connect(error: Error, address: &str) -> StoreError {
     }
 }
 
-const LOWER_POOL_SIZE: &str = "lower `pool_size`, or raise the server's connection limit";
+const LOWER_POOL_SIZE: &str =
+    "lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections";
 
 /// Goes by the text, because the errors of several hosts are joined.
 pub(super) fn is_connection_limit(error: &StoreError) -> bool {

@@ -22,6 +22,7 @@ pub(super) struct Pool {
     pub(super) unreserved: Option<Arc<Semaphore>>,
     /// The connections that are open or being opened.
     pub(super) connections: Gauge,
+    pub(super) established: Gauge,
     /// While the pool may not grow, it has more slots than connections. This keeps their holders in FIFO order.
     pub(super) turn: tokio::sync::Mutex<()>,
     pub(super) returned: Notify,
@@ -34,7 +35,7 @@ pub(super) struct Pool {
 
 pub(super) struct Open {
     pub(super) connection: Connection,
-    pub(super) _counted: Counted,
+    pub(super) _counted: [Counted; 2],
 }
 
 /// A connection that returns to its pool when it is dropped.
@@ -55,6 +56,7 @@ impl Pool {
             slots: semaphore(size),
             unreserved,
             connections: Gauge::default(),
+            established: Gauge::default(),
             turn: tokio::sync::Mutex::default(),
             returned: Notify::new(),
             backoff: 0.into(),

@@ -131,7 +131,9 @@ impl Pools {
                     Ok(pooled) => return Ok(pooled),
                     Err(failed) => failed,
                 };
-                let is_empty = pool.connections.get() == 0;
+                // At the limit, a connect that is under way may be the one that succeeds. Any other error awaits it, too.
+                let is_empty =
+                    if is_connection_limit(&error) { &pool.connections } else { &pool.established }.get() == 0;
                 is_urgent = (is_urgent || is_empty) && is_connection_limit(&error) && self.make_room(pool).await;
                 if is_empty && !is_urgent {
                     return Err(error);
@@ -148,7 +150,10 @@ impl Pools {
     }
 
     fn busy(&self) -> StoreError {
-        StoreError::transient(format!("all connections to {} are busy; see `pool_size`", self.target.address()))
+        StoreError::transient(format!(
+            "all connections to {} are busy: the server is slow, or `pool_size` too small",
+            self.target.address()
+        ))
     }
 
     /// Runs on the watchdog. It replaces a closed connection before others can take the server's last one.
@@ -171,10 +176,16 @@ impl Pools {
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
             match target.connect(&wakeups).await {
-                Ok(connection) => Ok(pool.lend(Arc::new(Open { connection, _counted: counted }), slot)),
+                Ok(connection) => {
+                    Ok(pool.lend(Arc::new(Open { connection, _counted: [counted, pool.established.count()] }), slot))
+                }
                 Err(error) => {
                     drop(counted);
-                    pool.back_off(if is_connection_limit(&error) { BACKOFF } else { BACKOFF / 6 });
+                    if is_connection_limit(&error) {
+                        pool.back_off(BACKOFF);
+                    } else if pool.established.get() > 0 {
+                        pool.back_off(BACKOFF / 6);
+                    }
                     Err((error, slot))
                 }
             }
