@@ -18,6 +18,7 @@ pub(crate) use self::lanes::Lane;
 use self::lanes::{Lanes, Slot};
 use crate::events::FailureLog;
 use crate::key::Keys;
+use crate::request::Request;
 use crate::store::Store;
 
 pub(crate) struct Admission {
@@ -72,13 +73,18 @@ impl Admission {
     }
 
     /// Does the same, but waits out outages, and tells `on_outage` of each.
-    pub(crate) async fn admit_when_up(&self, keys: &Keys, lane: Lane, mut on_outage: impl FnMut(&Outage)) -> Permit {
+    pub(crate) async fn admit_when_up(
+        &self,
+        request: &Request,
+        lane: Lane,
+        mut on_outage: impl FnMut(&Outage),
+    ) -> Permit {
         loop {
-            match self.admit(keys, lane).await {
+            match self.admit(&request.keys, lane).await {
                 Ok(permit) => return permit,
                 Err(outage) => {
                     on_outage(&outage);
-                    outage.ended().await;
+                    outage.ended(&request.terms, lane).await;
                 }
             }
         }

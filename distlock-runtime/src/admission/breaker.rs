@@ -13,10 +13,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::lanes::Lanes;
+use super::lanes::{Lane, Lanes};
 use crate::clock::Time;
 use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
+use crate::options::Terms;
 use crate::store::{Lock, Released, Store, StoreError};
 use crate::task;
 
@@ -25,6 +26,9 @@ const GRACE: Duration = Duration::from_millis(300);
 
 /// The pause before each ping, in milliseconds. The jitter keeps processes from returning all at once.
 const PAUSE: std::ops::Range<u64> = 100..200;
+
+/// How long other processes need to notice the end of an outage, and to save their results.
+const HEAD_START: Duration = Duration::from_millis(500);
 
 pub(crate) struct Breaker {
     store: Arc<dyn Store>,
@@ -43,6 +47,9 @@ struct Incident {
     state: Mutex<State>,
     /// It has no permits, and is closed at the end. That wakes the calls in their order.
     end: Semaphore,
+    /// The same, [`HEAD_START`] later.
+    saves_done: Semaphore,
+    begin: Time,
 }
 
 struct State {
@@ -62,8 +69,15 @@ pub(crate) struct Outage {
 }
 
 impl Outage {
-    pub(crate) async fn ended(&self) {
+    /// Returns when a request may go on. After a long outage, a finished call elsewhere may have lost its lock before it could save its
+    /// result. An idempotent call lets that save go first, or it would repeat the work.
+    pub(crate) async fn ended(&self, terms: &Terms, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
+        // The lease may have been a third over, and the first failure may have taken another third.
+        let may_have_expired = Time::now().saturating_since(self.incident.begin) > terms.ttl / 3;
+        if may_have_expired && terms.idempotent.is_some() && !lane.frees_locks() {
+            let _closed = self.incident.saves_done.acquire().await;
+        }
     }
 }
 
@@ -134,7 +148,13 @@ impl Breaker {
             return;
         }
         let state = Mutex::new(State { key: key.clone(), has_answered: false, down: None });
-        let incident = Arc::new(Incident { shard, state, end: Semaphore::new(0) });
+        let incident = Arc::new(Incident {
+            shard,
+            state,
+            end: Semaphore::new(0),
+            saves_done: Semaphore::new(0),
+            begin: Time::now(),
+        });
         incidents.push(incident.clone());
         self.has_incidents.store(true, Ordering::Relaxed);
         drop(incidents);
@@ -187,7 +207,7 @@ struct Probe {
 impl Probe {
     async fn run(self) {
         let Probe { breaker, incident } = &self;
-        let (begin, mut log) = (Time::now(), None);
+        let (begin, mut log) = (incident.begin, None);
         while let Some((error, latency)) = self.next_failure().await {
             // Calls must see a permanent error, and waiting won't fix it.
             if !error.is_transient() {
@@ -200,7 +220,9 @@ impl Probe {
             }
         }
         if let Some(log) = log {
+            breaker.end(incident);
             log.back();
+            tokio::time::sleep(HEAD_START).await;
         }
     }
 
@@ -225,5 +247,6 @@ impl Drop for Probe {
     /// A panic of the store or of the log must not keep the shard down.
     fn drop(&mut self) {
         self.breaker.end(&self.incident);
+        self.incident.saves_done.close();
     }
 }

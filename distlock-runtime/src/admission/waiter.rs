@@ -9,13 +9,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::task::AtomicWaker;
 
 use super::{Admission, Lane, Outage};
-use crate::key::Keys;
+use crate::request::Request;
 
 impl Admission {
     /// Drives `waiting` to its end. `is_asking` says whether it has a request in flight.
     pub(crate) async fn drive<F: Future>(
         &self,
-        keys: &Keys,
+        request: &Request,
         mut waiting: Pin<&mut F>,
         is_asking: &AtomicBool,
         on_outage: impl Fn(&Outage),
@@ -25,12 +25,12 @@ impl Admission {
         poll_fn(|cx| {
             signal.task.register(cx.waker());
             if permit.is_none() && queued.is_none() {
-                permit = self.try_admit(keys, Lane::Waiter);
+                permit = self.try_admit(&request.keys, Lane::Waiter);
                 // If any poll queued, the waiters of one task would wake each other for ever.
                 let must_queue =
-                    || signal.is_woken.load(Ordering::Acquire) || self.outage(keys, Lane::Waiter).is_some();
+                    || signal.is_woken.load(Ordering::Acquire) || self.outage(&request.keys, Lane::Waiter).is_some();
                 queued = (permit.is_none() && must_queue())
-                    .then(|| Box::pin(self.admit_when_up(keys, Lane::Waiter, &on_outage)));
+                    .then(|| Box::pin(self.admit_when_up(request, Lane::Waiter, &on_outage)));
             }
             if let Some(Poll::Ready(admitted)) = queued.as_mut().map(|queued| queued.as_mut().poll(cx)) {
                 (permit, queued) = (Some(admitted), None);

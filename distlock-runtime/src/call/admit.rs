@@ -45,7 +45,7 @@ async fn wait_for_admission(
             front.inspect(|queue| queue.failed(&outage.error));
             // An attempt of `retry` takes as long as its request would, so the call outlasts the same outages.
             let until = until.unwrap_or(begin.saturating_add(outage.latency.min(request.terms.command_timeout)));
-            if wait_visibly(&engine, front, until, outage.ended()).await?.is_none() {
+            if wait_visibly(&engine, front, until, outage.ended(&request.terms, call.lane)).await?.is_none() {
                 return Ok(Err(admission.outage(&request.keys, call.lane).unwrap_or(outage).error.into()));
             }
         }
@@ -55,6 +55,11 @@ async fn wait_for_admission(
         match wait_visibly(&engine, front, until, admission.admit(&request.keys, call.lane)).await? {
             Some(Ok(permit)) => return Ok(Ok(permit)),
             Some(Err(_outage)) => {}
+            None if call.lane == Lane::Backlog => {
+                return Ok(Err(
+                    StoreError::transient("the store was down, and earlier calls are still catching up").into()
+                ));
+            }
             None => {
                 return Ok(Err(
                     StoreError::transient("the store is overloaded: earlier requests are still queued").into()

@@ -84,12 +84,12 @@ impl OutageLog<'_> {
 
     pub(crate) fn back_but_refusing(self) {
         let failures = self.log.take_count();
-        warn!(target: "distlock", cause = self.cause, failures, "the store answers again, but with an error, which calls now get");
+        warn!(target: "distlock", outage = self.cause, failures, "the store answers again, but with a permanent error; see the next failed call");
     }
 
     pub(crate) fn back(self) {
         let (down_for, failures) = (Time::now().saturating_since(self.since), self.log.take_count());
-        info!(target: "distlock", cause = self.cause, ?down_for, failures, "the store is back");
+        info!(target: "distlock", outage = self.cause, ?down_for, failures, "the store is back");
     }
 }
 

@@ -40,7 +40,7 @@ impl Releases {
         let leftover = self.leftover.as_mut()?;
         let (acquisition, time) = (leftover.acquisition.clone(), leftover.remaining());
         let lane = if acquisition.result().is_some() { Lane::Save } else { Lane::Cleanup };
-        let admitted = self.shared.admission.admit_when_up(&acquisition.request.keys, lane, |_| leftover.delay());
+        let admitted = self.shared.admission.admit_when_up(&acquisition.request, lane, |_| leftover.delay());
         let permit = tokio::time::timeout(time, admitted).await.ok();
         let is_reported = leftover.is_reported;
         if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {

@@ -129,5 +129,5 @@ async fn wait(
         asked.store(NOT_ADMITTED + 1, Ordering::Release);
         waiting.await
     });
-    Some(admission.drive(&request.keys, waiting, &is_asking, on_outage).await)
+    Some(admission.drive(request, waiting, &is_asking, on_outage).await)
 }

@@ -162,3 +162,17 @@ fn waiters_of_one_task_do_not_wake_each_other() {
         assert!(counted.await.into_iter().all(|outcome| outcome.unwrap_err().is_busy()));
     });
 }
+
+#[test]
+fn a_late_save_goes_before_the_retry_in_another_process() {
+    with_slow_store(async |locks, store| {
+        let other = LockManager::builder().store(store.clone()).build().await.unwrap();
+        let pay = |locks: &LockManager| locks.lock("k").wait(ms(60_000)).idempotent(ms(600_000));
+        pay(&locks).run(take_down(&locks, &store).map(Ok::<(), LockError>)).await.unwrap();
+        take_down(&other, &store).await;
+        let retry = here().spawn(pay(&other).run(async { Err::<(), _>(LockError::NotInstalled) }));
+        sleep(ms(35_000)).await;
+        store.pause(false);
+        retry.await.unwrap().expect("the function ran again");
+    });
+}

@@ -20,7 +20,7 @@ const SERVICE_TIME: Duration = ms(10);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowStore {
-    pub(super) memory: Arc<MemoryStore>,
+    memory: Arc<MemoryStore>,
     is_paused: watch::Sender<bool>,
     processor: Arc<tokio::sync::Mutex<()>>,
     /// The method and the token of each request.
