@@ -15,7 +15,7 @@ use crate::store::{
 
 pub(super) const MAX_IN_FLIGHT: usize = 8;
 
-/// The time for one request. So the store bears 50 calls a second.
+/// The time for one request other than a ping. So the store bears 50 calls a second.
 const SERVICE_TIME: Duration = ms(10);
 
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,9 @@ impl SlowStore {
         let request = here().spawn(async move {
             store.is_paused.subscribe().wait_for(|is_paused| !is_paused || is_spared).await.map(drop).unwrap();
             let _busy = store.processor.lock().await;
-            sleep(SERVICE_TIME).await;
+            if method != "ping" {
+                sleep(SERVICE_TIME).await;
+            }
             run(&store.memory, &sent.iter().map(OwnedLock::get).collect::<Vec<_>>())
         });
         timeout(locks[0].timeout, request).await.map(Result::unwrap).map_err(|_| StoreError::unanswered("no answer"))
