@@ -15,7 +15,7 @@ impl LockManager {
     /// the command timeout.
     ///
     /// A cluster needs one node that answers, and Redlock a majority. PostgreSQL needs its [tables](Self::migrate). A Redis that is out of memory,
-    /// or lacks the replicas for `replica_acks`, passes. So does a PostgreSQL user that may only read.
+    /// or lacks the replicas for `replica_acks`, passes.
     ///
     /// # Errors
     ///

@@ -3,16 +3,23 @@
 use std::time::Duration;
 
 use crate::clock::Time;
+use crate::store::Lock;
 
 /// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
 pub(super) const FEW: usize = 16;
 
-/// The longest pause. The store passes over a waiter that has been silent for three times as long.
+/// The longest pause. It is less than a third of any [`patience`].
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
 /// The bounds for the pause of the first waiter, if no notifications come.
 const SHORTEST: Duration = Duration::from_millis(1);
 pub(super) const UNHURRIED: Duration = Duration::from_millis(50);
+
+/// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A heartbeat that is as slow as the command
+/// timeout allows must not cost the position. The upper bound limits what a crashed waiter costs the others.
+pub(super) fn patience(lock: &Lock<'_>) -> Duration {
+    lock.timeout.clamp(Duration::from_secs(1), Duration::from_secs(5))
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Pace {

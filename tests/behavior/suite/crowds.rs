@@ -8,12 +8,12 @@ use crate::spy::Spy;
 
 tests![idle_waiters_send_nothing_and_miss_nothing(Servers, Queue, Shared, Results)];
 
-/// Returns when no waiter has asked for longer than a place lasts without a heartbeat.
-async fn until_idle(spy: &Spy) {
+/// Returns when no waiter has asked for some time.
+async fn until_idle(spy: &Spy, millis: u64) {
     until("the waiters to be idle", async || {
         let before = spy.asks.load(Ordering::Relaxed);
         // Nothing must happen in this time.
-        sleep(Duration::from_millis(1_500)).await;
+        sleep(Duration::from_millis(millis)).await;
         spy.asks.load(Ordering::Relaxed) == before
     })
     .await;
@@ -33,13 +33,14 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
         outer.started().await;
         let retry = start(replay(locks.lock("paid").wait(LONG))).await;
         cx.until_waiters("paid", 1).await;
-        until_idle(&spy).await;
+        until_idle(&spy, 1_500).await;
         outer.finish();
         assert_eq!(retry.await.unwrap().unwrap(), 7);
     })
     .await;
     let keeps_readers_out = async || {
-        until_idle(&spy).await;
+        // No place lasts for so long without a heartbeat.
+        until_idle(&spy, 5_500).await;
         Read.of(cx.other.lock("0")).acquire().await.is_err_and(|error| error.to_string().contains("which waits"))
     };
     until("the idle writer to keep its place", keeps_readers_out).await;

@@ -1,5 +1,7 @@
 //! The order of waiters.
 
+use std::sync::atomic::Ordering;
+
 use distlock::LockGuard;
 use tokio::task::JoinHandle;
 
@@ -9,6 +11,7 @@ tests![
     fifo(Queue),
     fifo_across_modes(Queue, Shared),
     fifo_for_permits(Queue, Shared),
+    stalled_waiter_keeps_its_position(Queue),
     local_fifo,
     long_hold_is_not_handed_over,
     local_fifo_across_modes(Queue, Shared),
@@ -71,6 +74,21 @@ async fn fifo_for_permits(cx: &Context) {
     holder.release().await.unwrap();
     refused(permit()).await;
     assert_served(waiters, &[1; 4]).await;
+}
+
+async fn stalled_waiter_keeps_its_position(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let holder = hold(cx.other.lock("k")).await;
+    let mut first = hold(locks.lock("k").wait(LONG)).boxed();
+    poll_until(&mut first, spy.until_queued("k")).await;
+    let second = waiter(cx.locks.lock("k")).await;
+    cx.until_waiters("k", 2).await;
+    // The first waiter is silent for longer than the default command timeout, but within its own.
+    sleep(Duration::from_millis(1_500)).await;
+    let (asks, first) = (spy.asks.load(Ordering::Relaxed), start(first).await);
+    until("two heartbeats", async || spy.asks.load(Ordering::Relaxed) >= asks + 2).await;
+    drop(holder);
+    assert_served(vec![first, second], &[1, 1]).await;
 }
 
 async fn local_fifo(cx: &Context) {

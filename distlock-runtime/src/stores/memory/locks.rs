@@ -10,9 +10,10 @@ use futures_util::task::AtomicWaker;
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Save};
+use crate::stores::pace::patience;
 
-/// A waiting caller that doesn't look at the lock for so long loses its place in the queue.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A caller that tries again after a pause keeps its place in the queue for at most this time.
+const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 /// A caller that tries again may be later than it said by this much.
 const DELAY: Duration = Duration::from_millis(250);
@@ -81,7 +82,7 @@ impl Locks {
     /// might never find it free.
     fn reserve(&mut self, locks: &[Lock<'_>], now: Time) {
         for lock in locks {
-            let until = lock.next_try.map_or(now, |pause| now.saturating_add(pause.min(PATIENCE) + DELAY));
+            let until = lock.next_try.map_or(now, |pause| now.saturating_add(pause.min(LONGEST_RESERVATION) + DELAY));
             keep(&mut self.state(lock.key, now).queue, lock, until, Weak::new());
         }
     }
@@ -92,7 +93,7 @@ impl Locks {
             return (Acquired::Done(result), self.remove(lock, now));
         }
         let state = self.state(lock.key, now);
-        keep(&mut state.queue, lock, now.saturating_add(PATIENCE), Arc::downgrade(waker));
+        keep(&mut state.queue, lock, now.saturating_add(patience(lock)), Arc::downgrade(waker));
         if let Some(refusal) = state.refusal(lock, now) {
             return (Acquired::Refused(refusal), Wakers::new());
         }

@@ -26,12 +26,12 @@ use crate::store::{
 };
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::notes::Notes;
+use crate::stores::pace::patience;
 use crate::stores::waiting::{Reply, Waiters};
 use crate::{FencingToken, task};
 
-/// A waiting caller loses its place in the queue if it doesn't ask for this time. A caller that tries again after a pause reserves a lock
-/// for at most this time, and a quarter of a second for its request.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of a second for its request.
+const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 /// Keeps locks in PostgreSQL.
 pub(super) struct PostgresStore {
@@ -128,7 +128,7 @@ impl PostgresStore {
         let keys: Vec<&str> = locks.iter().map(|lock| lock.key).collect();
         let tokens: Vec<&str> = locks.iter().map(|lock| lock.token).collect();
         let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
-        let patience = if waits { PATIENCE } else { lock.next_try.unwrap_or_default().min(PATIENCE) };
+        let patience = if waits { patience(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
         let values: [&(dyn ToSql + Sync); 8] = [
             &keys,
             &tokens,
@@ -175,11 +175,9 @@ impl SendHeartbeats for PostgresStore {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
         let (keys, tokens): (Vec<_>, Vec<_>) = locks.iter().map(|lock| (lock.key, lock.token)).unzip();
         let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
-        let time = locks.first().map_or(Duration::ZERO, |lock| lock.timeout);
-        let mut obstacles = HashMap::new();
-        for row in
-            self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &millis(PATIENCE + extra)], time).await?
-        {
+        let Some(first) = locks.first() else { return Ok(Obstacles::new()) };
+        let (keep, mut obstacles) = (millis(patience(first) + extra), HashMap::new());
+        for row in self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &keep], first.timeout).await? {
             let row = Answered(Some(&row));
             let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
             let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(holder, remaining));
@@ -273,7 +271,9 @@ impl Store for PostgresStore {
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         Box::pin(async move {
-            self.pools.query(Purpose::Renewal, &self.queries.result, &[&""], lock.timeout).await.map(drop)
+            // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
+            let values: [&(dyn ToSql + Sync); 4] = [&vec![""], &vec![""], &vec![0_i64], &true];
+            self.pools.query(Purpose::Renewal, &self.queries.renew, &values, lock.timeout).await.map(drop)
         })
     }
 
