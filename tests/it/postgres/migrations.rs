@@ -55,6 +55,8 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     let weak = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap();
     let error = weak.lock("order:42").acquire().await.unwrap_err().to_string();
     assert!(error.contains("SELECT, INSERT, UPDATE and DELETE"), "{error}");
+    database.run(&format!("GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}")).await;
+    assert!(weak.ping().await.unwrap_err().to_string().contains("lacks a right"));
     database
         .run(&format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON distlock_locks, distlock_callers, distlock_results TO {role}"
@@ -159,6 +161,16 @@ async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
     assert!(locks.ping().await.unwrap_err().to_string().contains("`LockManager::migrate`"));
     locks.migrate().await.unwrap();
     assert_eq!(definitions(&database).await, intact);
+}
+
+#[tokio::test]
+async fn an_added_column_becomes_optional() {
+    let database = Database::create().await;
+    let locks = super::locks(&database.url()).await;
+    database.run(r#"ALTER TABLE distlock_locks ADD "Tenant id" int NOT NULL"#).await;
+    locks.lock("k").acquire().await.unwrap_err();
+    locks.migrate().await.unwrap();
+    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]

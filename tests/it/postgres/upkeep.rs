@@ -103,3 +103,15 @@ async fn results_that_public_roles_can_read_are_reported() {
         );
     }
 }
+
+#[tokio::test]
+async fn an_unlogged_table_is_reported() {
+    listen();
+    let database = Database::create().await;
+    let locks = builder(database.url()).schema("volatile").build().await.unwrap();
+    locks.migrate().await.unwrap();
+    assert!(seen_with(Level::WARN, "volatile").is_empty());
+    database.run("ALTER TABLE volatile.distlock_results SET UNLOGGED").await;
+    locks.migrate().await.unwrap();
+    assert!(matches!(&seen_with(Level::WARN, "volatile")[..], [only] if only.contains("SET LOGGED")));
+}

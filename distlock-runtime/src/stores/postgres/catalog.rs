@@ -57,7 +57,8 @@ impl<'a> Catalog<'a> {
             match body {
                 _ if self.details(body.map_or("table", |_| "function"), name).next().is_none() => repairs.push(create),
                 _ if is_newer => {}
-                None => repairs.extend(self.missing_parts(name, statement)?),
+                None => repairs
+                    .extend(self.missing_parts(name, statement)?.into_iter().chain(self.relaxed(name, statement))),
                 Some(body) if self.has_function(name, body) => {}
                 Some(_) if functions == Functions::Replace => repairs.push(create),
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
@@ -100,6 +101,12 @@ impl<'a> Catalog<'a> {
         keys.retain(|columns| !self.details("unique", table).any(|index| index.contains(columns)));
         missing.extend(keys.iter().map(|columns| format!("PRIMARY KEY {columns}")));
         Ok(missing.iter().map(|part| format!("ALTER TABLE public.{table} ADD {part}")).collect())
+    }
+
+    /// Lets columns that somebody has added be null, since the functions don't fill them.
+    fn relaxed(&self, table: &str, statement: &str) -> Vec<String> {
+        let added = self.details("required", table).filter(|column| !statement.contains(&format!("\n    {column} ")));
+        added.map(|column| format!("ALTER TABLE public.{table} ALTER {column} DROP NOT NULL")).collect()
     }
 
     fn details(&self, kind: &str, name: &str) -> impl Iterator<Item = &str> {

@@ -1,4 +1,4 @@
-//! Warns if the tables are in a place that their user may not expect. They never move, because old and new processes must find the same.
+//! Warns if the tables are in a place that their user may not expect, or aren't durable. They never move, because old and new processes must find the same.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,11 +13,12 @@ use crate::store::StoreError;
 pub(super) struct Checks {
     search_path: AtomicBool,
     roles: AtomicBool,
+    unlogged: AtomicBool,
 }
 
 impl Checks {
     pub(super) fn new(is_default_schema: bool) -> Checks {
-        Checks { search_path: is_default_schema.into(), roles: true.into() }
+        Checks { search_path: is_default_schema.into(), roles: true.into(), unlogged: true.into() }
     }
 
     pub(super) async fn run(&self, pools: &Pools, schema: &str) {
@@ -41,6 +42,10 @@ impl Checks {
             let text = "public roles can read or change saved results; revoke their privileges on the tables of distlock, or choose a \
                         private schema with `.schema()` on the builder";
             warn!(target: "distlock", schema, roles, "{text}");
+        }
+        if let Some(tables) = row.get::<String>("unlogged")?.filter(|_| self.unlogged.swap(false, Ordering::Relaxed)) {
+            let text = "a crash or a failover empties UNLOGGED tables, with their locks and results; run `ALTER TABLE .. SET LOGGED`";
+            warn!(target: "distlock", schema, tables, "{text}");
         }
         Ok(())
     }
