@@ -17,6 +17,7 @@ mod tests;
 
 use std::any::Any;
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ use tokio::time::{sleep, timeout};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::conformance::check_backend;
-use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Renewed, Store, StoreError};
+use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError};
 
 /// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole number of seconds.
 const SHORT: Duration = Duration::from_millis(4_500);
@@ -202,9 +203,31 @@ async fn renew_all(store: &Arc<dyn Store>, locks: &[Lock<'_>], held: &[bool]) {
 
 /// Releases locks, and checks for each whether it was held.
 async fn release_all(store: &Arc<dyn Store>, locks: &[Lock<'_>], held: &[bool]) {
-    let answers = Answers::new(locks);
-    store.release(locks, &|index, answer| answers.add(index, answer.map(|released| released.held))).await;
+    let (answers, is_settled) = (Answers::new(locks), AtomicBool::new(true));
+    let answer = |index, answer: Result<Released, StoreError>| {
+        is_settled.fetch_and(!matches!(answer, Ok(Released { held: true, settled: false })), Ordering::Relaxed);
+        answers.add(index, answer.map(|released| released.held));
+    };
+    store.release(locks, &answer).await;
     answers.check("release", ["held: false", "held: true"], held);
+    if !is_settled.into_inner() {
+        settle(store, &locks.iter().map(|lock| Lock { save: None, ..*lock }).collect::<Vec<_>>()).await;
+    }
+}
+
+/// Repeats a release until it is settled, as distlock does. A store that can't tell never says so.
+async fn settle(store: &Arc<dyn Store>, locks: &[Lock<'_>]) {
+    for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
+        let is_settled = AtomicBool::new(true);
+        let answer = |_, answer| {
+            _ = is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed)
+        };
+        store.release(locks, &answer).await;
+        if is_settled.into_inner() {
+            return;
+        }
+        sleep(Duration::from_millis(pause)).await;
+    }
 }
 
 /// Whether each of several locks was held, as the store says.

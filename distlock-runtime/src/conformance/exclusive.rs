@@ -1,7 +1,6 @@
 //! The rules for locks that one caller holds alone. Every store has them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -10,9 +9,9 @@ use tokio::time::sleep;
 
 use super::{
     LONG, Rule, SHORT, acquire, free, granted, granted_in_the_end, joined, lock, not_released, not_renewed, refused,
-    release_all, released, renew_all, renewed, rules,
+    release_all, released, renew_all, renewed, rules, settle,
 };
-use crate::store::{Acquired, Lock, Released, Store};
+use crate::store::{Acquired, Lock, Store};
 
 pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
     rules!(
@@ -147,14 +146,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Arc<dyn Store>)
     let anna = [lock(key, "anna")];
     // This polls once.
     drop(store.acquire(&anna).now_or_never());
-    let is_settled = AtomicBool::new(false);
-    let answer = |_, answer| is_settled.store(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed);
-    store.release(&anna, &answer).await;
-    // A store that can't tell never says that the release is settled.
-    for _ in (0..20).take_while(|_| !is_settled.load(Ordering::Relaxed)) {
-        sleep(Duration::from_millis(50)).await;
-        store.release(&anna, &answer).await;
-    }
+    settle(&store, &anna).await;
     // If a request is still on its way, it arrives now.
     sleep(Duration::from_millis(500)).await;
     let ben = lock(key, "ben");

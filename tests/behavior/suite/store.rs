@@ -10,7 +10,7 @@ async fn conformance(cx: &Context) {
     distlock::conformance::check(cx.locks.store()).await;
     for (key, entry) in cx.entries().await {
         assert_ne!(entry, Entry::Result, "{key}");
-        // Unlike a lock manager, the rules don't repeat a release that the store reports as unsettled.
+        // Unlike a lock manager, the rules don't release what a refused attempt has left.
         if entry == Entry::Minority {
             cx.expire(&key).await;
         }
