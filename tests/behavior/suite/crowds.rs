@@ -10,11 +10,12 @@ tests![idle_waiters_send_nothing_and_miss_nothing(Servers, Queue, Shared, Result
 
 /// Returns when no waiter has asked for some time.
 async fn until_idle(spy: &Spy, millis: u64) {
+    let (mut asks, mut since) = (0, Instant::now());
     until("the waiters to be idle", async || {
-        let before = spy.asks.load(Ordering::Relaxed);
-        // Nothing must happen in this time.
-        sleep(Duration::from_millis(millis)).await;
-        spy.asks.load(Ordering::Relaxed) == before
+        if std::mem::replace(&mut asks, spy.asks.load(Ordering::Relaxed)) != asks {
+            since = Instant::now();
+        }
+        since.elapsed() > Duration::from_millis(millis)
     })
     .await;
 }
@@ -39,7 +40,7 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
     })
     .await;
     let keeps_readers_out = async || {
-        // No place lasts for so long without a heartbeat.
+        // On Redis and PostgreSQL, no place lasts for so long without a heartbeat.
         until_idle(&spy, 5_500).await;
         Read.of(cx.other.lock("0")).acquire().await.is_err_and(|error| error.to_string().contains("which waits"))
     };

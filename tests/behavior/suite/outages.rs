@@ -49,12 +49,16 @@ async fn body_stops_before_its_successor_starts(cx: &Context) {
 
 async fn silent_connections_are_replaced_together(cx: &Context) {
     let locks = cx.impatient().await;
-    // This fills a connection pool.
-    join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now()))).await;
-    for proxy in cx.servers().proxies() {
-        proxy.forget();
-    }
-    drop(hold(locks.lock("k").retry(7)).await);
+    // A slow machine may time out on new connections, too. A pool that replaces one at a time never succeeds.
+    until("a call with fewer attempts than silent connections", async || {
+        // This fills a connection pool.
+        join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now()))).await;
+        for proxy in cx.servers().proxies() {
+            proxy.forget();
+        }
+        locks.lock("k").retry(7).acquire().await.is_ok()
+    })
+    .await;
 }
 
 /// Returns when a call fails at its first poll.

@@ -99,10 +99,11 @@ async fn writer_follows_last_expired_reader(cx: &Context) {
 
 async fn multi_key_lease_starts_with_last_key(cx: &Context) {
     let case = async |keys: [&str; 2], watchdog| {
-        let holder = hold(cx.other.lock(keys[1])).await;
-        let call = waiter(cx.locks.lock_all(keys).ttl(SHORT_TTL).watchdog(watchdog).max_hold(SHORT_TTL)).await;
+        let (holder, (locks, spy)) = (hold(cx.other.lock(keys[1])).await, cx.spied().await);
+        let call = waiter(locks.lock_all(keys).ttl(SHORT_TTL).watchdog(watchdog).max_hold(SHORT_TTL)).await;
         // Before it queues, a call may take the first key and give it back.
         cx.until_waiters(keys[1], usize::from(cx.has(Capability::Queue))).await;
+        until("the requests for single keys", async || spy.requests().len() > 2).await;
         cx.until_holders(keys[0], 1).await;
         let rival = waiter(cx.other.lock(keys[0])).await;
         // The first key outlasts its ttl and `max_hold`.
