@@ -1,0 +1,34 @@
+//! What etcd, ZooKeeper and Kubernetes have in common: small nodes with a version, and compare-and-set.
+//!
+//! Each caller of a key writes one node, and the store orders them by creation. `rules` says which of them may hold the lock. A new node
+//! comes last, so it never changes the answer for an earlier one. That is also how `etcdctl lock` and Curator decide.
+//!
+//! A node ends when its caller removes it, when the server ends its lease or session, or by eviction: whoever has seen the same revision
+//! of a node for its ttl may delete that revision.
+
+// Each store uses a part of this.
+#![cfg_attr(
+    not(all(feature = "etcd", feature = "zookeeper", feature = "kubernetes")),
+    allow(dead_code, unused_imports)
+)]
+
+mod store;
+mod acquire;
+mod attempt;
+mod wait;
+mod held;
+mod fencing;
+mod ledger;
+mod expiry;
+mod rules;
+mod service;
+mod entry;
+#[cfg(any(feature = "etcd", feature = "kubernetes"))]
+pub(super) mod http2;
+pub(super) mod link;
+pub(super) mod target;
+
+pub(super) use self::entry::{Entry, State};
+pub(super) use self::service::{Base, First, Node, Reply, Service, View};
+pub(super) use self::store::CoordinatedStore;
+pub(crate) use self::target::Settings;

@@ -1,0 +1,83 @@
+//! Acquires all of several keys, or none.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::attempt::{Outcome, Stay};
+use super::{CoordinatedStore, Entry, Reply, Service};
+use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
+
+/// A reservation lasts for at most this pause, and for the time that the next request may take.
+const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
+const DELAY: Duration = Duration::from_millis(500);
+
+impl<S: Service> CoordinatedStore<S> {
+    pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
+        let acquired = self.acquire_or_undo(locks).await;
+        let is_unsettled = || locks.iter().any(|lock| self.ledger.get(lock).is_some());
+        match acquired {
+            Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: is_unsettled(), ..refusal })),
+            Err(error) if is_unsettled() => Err(error.after_unanswered()),
+            acquired => acquired,
+        }
+    }
+
+    async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
+        let outcomes = join_all(locks.iter().map(async |lock| self.attempt(lock, &stay(lock)).await)).await;
+        let (mut granted, mut contended, mut others) = (Vec::new(), false, Vec::new());
+        for (index, (lock, outcome)) in locks.iter().zip(outcomes).enumerate() {
+            match outcome {
+                Ok(Outcome::Granted { contended: is_contended }) => {
+                    granted.push(lock);
+                    contended |= is_contended;
+                }
+                Ok(Outcome::Done(result)) => others.insert(0, Ok(Acquired::Done(result))),
+                Ok(Outcome::Refused { refusal, .. }) => {
+                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })))
+                }
+                Err(error) => others.push(Err(error.at(index))),
+            }
+        }
+        let Some(answer) = others.into_iter().next() else { return self.granted(locks.first(), contended).await };
+        let has_reservation =
+            |lock| self.ledger.get(lock).and_then(|record| record.node).is_some_and(|node| node.entry.waits());
+        let reserves = matches!(answer, Ok(Acquired::Refused(_))) && locks.iter().any(has_reservation);
+        // After a result, nobody releases what is left.
+        let undone = if matches!(answer, Ok(Acquired::Done(_))) { locks.iter().collect() } else { granted };
+        let undone = join_all(undone.into_iter().map(|lock| Box::pin(self.undo(lock, reserves)))).await;
+        match (answer, undone.into_iter().find_map(Result::err)) {
+            (Ok(Acquired::Done(_)), Some(error)) => Err(error),
+            (answer, _) => answer,
+        }
+    }
+
+    /// The counter of the fencing tokens is the same for all keys, so one key's token serves them all.
+    pub(super) async fn granted(&self, lock: Option<&Lock<'_>>, contended: bool) -> Reply<Acquired> {
+        let mut grant = Grant { fencing_token: None, contended };
+        if let Some(lock) = lock.filter(|lock| lock.fenced) {
+            let gone = || StoreError::transient("the lock ended before it had a fencing token");
+            grant.fencing_token = Some(Box::pin(self.mint(lock)).await?.ok_or_else(gone)?);
+        }
+        Ok(Acquired::Granted(grant))
+    }
+
+    /// Gives a key back. Beside a reservation it becomes one too, or readers would keep the keys busy in turn.
+    async fn undo(&self, lock: &Lock<'_>, reserves: bool) -> Reply<()> {
+        let lock = &Lock { save: None, ..*lock };
+        let node = self.ledger.get(lock).and_then(|record| record.node).filter(|_| reserves);
+        if let (Some(node), Stay::Reserving(entry)) = (node, stay(lock)) {
+            self.ledger.change(lock, |record| record.is_granted = false);
+            if let Some(node) = self.service.update(lock, &node, &entry).await? {
+                self.ledger.change(lock, |record| record.wrote(node));
+                return Ok(());
+            }
+        }
+        self.release_one(lock).await.map(drop)
+    }
+}
+
+fn stay(lock: &Lock<'_>) -> Stay {
+    let ttl = lock.next_try.filter(|pause| !pause.is_zero()).map(|pause| pause.min(LONGEST_RESERVATION) + DELAY);
+    ttl.map_or(Stay::Never, |ttl| Stay::Reserving(Entry::waiting(lock, ttl, ttl)))
+}

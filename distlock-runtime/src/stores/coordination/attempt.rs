@@ -1,0 +1,173 @@
+//! One attempt to get one key.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+
+use super::ledger::Record;
+use super::{CoordinatedStore, Entry, First, Node, Reply, Service, State, View, rules};
+use crate::clock::Time;
+use crate::store::{Lock, Refusal, StoreError};
+
+/// How often a step is repeated that has lost a race.
+pub(super) const ROUNDS: usize = 12;
+
+/// What a caller leaves in the queue if it is refused.
+pub(super) enum Stay {
+    Never,
+    /// A reservation, if callers of another mode share the lock.
+    Reserving(Entry),
+    Waiting(Entry),
+}
+
+pub(super) enum Outcome {
+    Granted {
+        contended: bool,
+    },
+    Refused {
+        refusal: Refusal,
+        /// When a node ahead may have expired. No watch tells of that.
+        recheck: Duration,
+    },
+    Done(String),
+}
+
+enum Step {
+    End(Outcome),
+    /// A new view, and whether the caller has just created its node as a holder.
+    Again(View, bool),
+}
+
+impl<S: Service> CoordinatedStore<S> {
+    /// # Cancel safety
+    ///
+    /// The ledger knows what a dropped attempt may have left.
+    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &Stay) -> Reply<Outcome> {
+        let lock = &Lock { save: None, ..*lock };
+        let known = self.ledger.begin(lock);
+        let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, Stay::Waiting(_));
+        let outcome = self.decide(lock, stay, is_new).await;
+        self.ledger.end(lock);
+        outcome
+    }
+
+    async fn decide(&self, lock: &Lock<'_>, stay: &Stay, is_new: bool) -> Reply<Outcome> {
+        let holding = Entry::holding(lock);
+        let view = if is_new {
+            match self.create(lock, self.service.create_first(lock, &holding)).await? {
+                First::Created(node) => return Ok(self.grant(lock, node, false)),
+                First::Found(view) => view,
+            }
+        } else {
+            self.service.read(lock).await?
+        };
+        let mut step = Step::Again(view, false);
+        for _ in 0..ROUNDS {
+            let Step::Again(view, is_fresh) = step else { break };
+            step = Box::pin(self.step(lock, stay, view, is_fresh)).await?;
+        }
+        if let Step::End(outcome) = step { Ok(outcome) } else { Err(races()) }
+    }
+
+    async fn step(&self, lock: &Lock<'_>, stay: &Stay, mut view: View, is_fresh: bool) -> Reply<Step> {
+        let is_ours = |node: &&Node| node.entry.is_of(lock);
+        let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
+        let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
+        self.ledger.change(lock, |record| (record.node, record.is_granted) = (own.cloned(), false));
+        if let Some(result) = view.result.take() {
+            return self.leave(lock, own, Outcome::Done(result)).await;
+        }
+        let ahead = view.nodes.get(..position).unwrap_or_default();
+        let remaining = self.observations.remaining(lock.key, ahead, Time::now());
+        let entries: Vec<_> = ahead.iter().map(|node| &node.entry).zip(remaining).collect();
+        let Some(refusal) = rules::refusal(&entries, lock.mode) else {
+            // A late request may have created another node with this token, whose ttl has begun earlier.
+            return self.take(lock, own, &view, is_fresh && view.nodes.iter().filter(is_ours).count() == 1).await;
+        };
+        let expired = ahead.iter().zip(&entries).filter(|(node, (_, left))| left.is_zero() || is_ours(node));
+        if !try_join_all(expired.map(|(node, _)| self.service.remove(lock, node))).await?.is_empty() {
+            return self.read_again(lock).await;
+        }
+        // Looking three times per ttl finds a holder's last renewal soon enough.
+        let recheck =
+            |(entry, left): &(&Entry, Duration)| if entry.ttl.is_zero() { *left } else { (entry.ttl / 3).min(*left) };
+        let refused = Outcome::Refused { refusal, recheck: entries.iter().map(recheck).min().unwrap_or_default() };
+        match stay {
+            Stay::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
+            Stay::Reserving(entry) if rules::is_shared_by_others(ahead.iter().map(|node| &node.entry), lock.mode) => {
+                self.stay(lock, own, entry, &view, refused).await
+            }
+            _ => self.leave(lock, own, refused).await,
+        }
+    }
+
+    /// Takes a lock that the view admits the caller to. A write proves that its node is still there, and starts the ttl.
+    async fn take(&self, lock: &Lock<'_>, own: Option<&Node>, view: &View, is_fresh: bool) -> Reply<Step> {
+        let holding = Entry::holding(lock);
+        let contended = view.nodes.iter().any(|node| !node.entry.is_of(lock) && node.entry.state != State::Holds);
+        let node = match own {
+            None => return self.append(lock, &holding, view).await,
+            Some(node) if is_fresh => Some(node.clone()),
+            Some(node) => self.service.update(lock, node, &holding).await?,
+        };
+        match node {
+            Some(node) => Ok(Step::End(self.grant(lock, node, contended))),
+            None => self.read_again(lock).await,
+        }
+    }
+
+    /// Gives a refused caller a position, or keeps it.
+    async fn stay(&self, lock: &Lock<'_>, own: Option<&Node>, entry: &Entry, view: &View, end: Outcome) -> Reply<Step> {
+        let Some(node) = own else { return self.append(lock, entry, view).await };
+        let age = self.ledger.get(lock).map(|record| Time::now().saturating_since(record.written));
+        if node.entry != *entry || age.is_none_or(|age| age > node.entry.ttl / 4) {
+            let Some(node) = self.service.update(lock, node, entry).await? else { return self.read_again(lock).await };
+            self.ledger.change(lock, |record| record.wrote(node));
+        }
+        Ok(Step::End(end))
+    }
+
+    async fn leave(&self, lock: &Lock<'_>, own: Option<&Node>, end: Outcome) -> Reply<Step> {
+        if let Some(node) = own {
+            if !self.service.remove(lock, node).await? {
+                return self.read_again(lock).await;
+            }
+            self.ledger.change(lock, Record::has_no_node);
+        }
+        Ok(Step::End(end))
+    }
+
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<Step> {
+        let (is_created, view) = self.create(lock, self.service.append(lock, entry, seen)).await?;
+        if let Some(node) = view.nodes.iter().find(|node| node.entry.is_of(lock)) {
+            self.ledger.change(lock, |record| record.wrote(node.clone()));
+        }
+        Ok(Step::Again(view, is_created && !entry.waits()))
+    }
+
+    async fn read_again(&self, lock: &Lock<'_>) -> Reply<Step> {
+        self.service.read(lock).await.map(|view| Step::Again(view, false))
+    }
+
+    /// Sends a request that creates a node. The caller is in doubt until the answer comes.
+    async fn create<T>(&self, lock: &Lock<'_>, request: impl Future<Output = Reply<T>>) -> Reply<T> {
+        let doubt = self.ledger.creating(lock, |used| self.service.charge(lock.key, used))?;
+        let answer = request.await;
+        if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
+            self.ledger.change(lock, |record| record.doubt = doubt);
+        }
+        answer
+    }
+
+    fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Outcome {
+        self.ledger.change(lock, |record| {
+            record.wrote(node);
+            record.is_granted = true;
+        });
+        Outcome::Granted { contended }
+    }
+}
+
+pub(super) fn races() -> StoreError {
+    StoreError::transient(format!("other callers changed the lock {ROUNDS} times during one request"))
+}

@@ -1,0 +1,113 @@
+//! What a caller writes into its node. `docs/reference/nodes.md` has the format.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::store::{Lock, LockMode};
+use crate::text::OneLine;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Entry {
+    /// Empty in the node of another client.
+    pub(crate) token: String,
+    pub(crate) owner: String,
+    pub(crate) mode: LockMode,
+    pub(crate) state: State,
+    /// How long the node lasts unless it is written again.
+    pub(crate) ttl: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Holds,
+    /// Once it is this caller's turn, it has `patience` to take the lock.
+    Waits {
+        patience: Duration,
+    },
+    /// Another client has written the node. It counts as exclusive, and only the server ends it.
+    Foreign,
+}
+
+impl Entry {
+    pub(crate) fn holding(lock: &Lock<'_>) -> Entry {
+        let (token, owner) = (lock.token.to_owned(), lock.owner.to_owned());
+        Entry { token, owner, mode: lock.mode, state: State::Holds, ttl: lock.ttl }
+    }
+
+    pub(super) fn waiting(lock: &Lock<'_>, ttl: Duration, patience: Duration) -> Entry {
+        Entry { state: State::Waits { patience }, ttl, ..Entry::holding(lock) }
+    }
+
+    pub(crate) fn foreign(owner: &str) -> Entry {
+        let owner = format!("{:.256}", OneLine(owner).to_string());
+        Entry { token: String::new(), owner, mode: LockMode::Exclusive, state: State::Foreign, ttl: Duration::ZERO }
+    }
+
+    pub(super) fn is_of(&self, lock: &Lock<'_>) -> bool {
+        !self.token.is_empty() && self.token == lock.token
+    }
+
+    pub(super) fn waits(&self) -> bool {
+        matches!(self.state, State::Waits { .. })
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        let mode = match self.mode {
+            LockMode::Exclusive => json!("exclusive"),
+            LockMode::Read => json!("read"),
+            LockMode::Permits(permits) => json!(permits),
+        };
+        let waits = if let State::Waits { patience } = self.state { Some(millis(patience)) } else { None };
+        let (token, owner, ttl) = (&self.token, &self.owner, millis(self.ttl));
+        json!({ "distlock": 1, "token": token, "owner": owner, "mode": mode, "ttl": ttl, "waits": waits }).to_string()
+    }
+
+    /// Returns `None` for what another client, or a later format, has written.
+    pub(crate) fn decode(data: &[u8]) -> Option<Entry> {
+        let json: Value = serde_json::from_slice(data).ok()?;
+        let text = |name| json.get(name)?.as_str();
+        let time = |name| json.get(name)?.as_u64().map(Duration::from_millis);
+        let mode = match text("mode") {
+            Some("exclusive") => LockMode::Exclusive,
+            Some("read") => LockMode::Read,
+            _ => LockMode::Permits(json.get("mode")?.as_u64()?.try_into().ok()?),
+        };
+        let state = time("waits").map_or(State::Holds, |patience| State::Waits { patience });
+        let (token, owner) = (text("token")?.to_owned(), OneLine(text("owner")?).to_string());
+        (json.get("distlock")? == 1).then_some(Entry { token, owner, mode, state, ttl: time("ttl")? })
+    }
+}
+
+/// Rounds up, because a lease must never end before its ttl.
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_stable() {
+        let lock = Lock { owner: "a \"b\"", ..Lock::new("k", "t", Duration::from_millis(1_500)) };
+        let waiting = Entry::waiting(&Lock { mode: LockMode::Permits(3), ..lock }, lock.ttl, Duration::from_secs(1));
+        for (entry, text) in [
+            (Entry::holding(&lock), r#""mode":"exclusive","waits":null"#),
+            (Entry::holding(&Lock { mode: LockMode::Read, ..lock }), r#""mode":"read","added":1"#),
+            (waiting, r#""mode":3,"waits":1000"#),
+        ] {
+            let text = format!(r#"{{"distlock":1,"token":"t","owner":"a \"b\"","ttl":1500,{text}}}"#);
+            assert_eq!(Entry::decode(text.as_bytes()).as_ref(), Some(&entry));
+            assert_eq!(Entry::decode(entry.encode().as_bytes()), Some(entry));
+        }
+    }
+
+    #[test]
+    fn other_data_is_foreign() {
+        let later = Entry::holding(&Lock::new("k", "t", Duration::ZERO)).encode().replace(":1,", ":2,");
+        for data in ["", "10.0.0.1", "{}", "[1]", &later] {
+            assert_eq!(Entry::decode(data.as_bytes()), None, "{data}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! How long the nodes of other callers have left, by this process's monotonic clock.
+//!
+//! A write happens after its caller's lease has begun, and before anybody sees it. So whoever has seen one revision for its ttl knows that
+//! the lease is over, whatever the wall clocks say.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::{Node, State, rules};
+use crate::clock::Time;
+
+/// What a refusal reports for the lock of another client, which tells no ttl.
+const UNKNOWN: Duration = Duration::from_secs(10);
+
+/// For how long after its ttl a node is remembered, for callers that ask rarely.
+const MEMORY: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Observations(Mutex<HashMap<String, Observed>>);
+
+struct Observed {
+    /// By name and revision.
+    nodes: HashMap<(String, i64), Sighting>,
+    until: Time,
+}
+
+#[derive(Clone, Copy)]
+struct Sighting {
+    first: Time,
+    /// When the node was first seen to be admitted.
+    turn: Option<Time>,
+}
+
+impl Observations {
+    /// Notes the front of a key's queue, and returns the time that each of its nodes has left.
+    pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
+        let mut by_key = self.by_key();
+        let known = by_key.remove(key).map(|observed| observed.nodes).unwrap_or_default();
+        let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else { return Vec::new() };
+        let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
+        let mut observed =
+            Observed { nodes: HashMap::new(), until: now.saturating_add(longest).saturating_add(MEMORY) };
+        let mut remaining = Vec::with_capacity(nodes.len());
+        for (position, node) in nodes.iter().enumerate() {
+            let id = (node.name.clone(), node.revision);
+            let mut sighting = known.get(&id).copied().unwrap_or(Sighting { first: now, turn: None });
+            sighting.turn = sighting.turn.or((position < admitted).then_some(now));
+            remaining.push(sighting.remaining(node, now));
+            observed.nodes.insert(id, sighting);
+        }
+        by_key.insert(key.to_owned(), observed);
+        remaining
+    }
+
+    pub(super) fn forget_old(&self, now: Time) {
+        self.by_key().retain(|_, observed| now < observed.until);
+    }
+
+    fn by_key(&self) -> MutexGuard<'_, HashMap<String, Observed>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Sighting {
+    fn remaining(self, node: &Node, now: Time) -> Duration {
+        let unchanged = node.entry.ttl.saturating_sub(now.saturating_since(self.first).max(node.age));
+        match (node.entry.state, self.turn) {
+            (State::Foreign, _) => UNKNOWN,
+            (State::Waits { patience }, Some(turn)) => {
+                unchanged.min(patience.saturating_sub(now.saturating_since(turn)))
+            }
+            _ => unchanged,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::Lock;
+    use crate::stores::coordination::Entry;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn remaining(seen: &Observations, nodes: &[&Node], at: u32) -> Vec<u64> {
+        let nodes: Vec<_> = nodes.iter().copied().cloned().collect();
+        seen.remaining("k", &nodes, Time::default().saturating_add(SECOND * at)).iter().map(Duration::as_secs).collect()
+    }
+
+    fn holder(revision: i64) -> Node {
+        Node::new("a".to_owned(), Entry::holding(&Lock::new("k", "t", SECOND * 30)), 1, revision)
+    }
+
+    #[test]
+    fn a_renewal_starts_the_ttl_again() {
+        let seen = Observations::default();
+        for (revision, at, expected) in [(1, 100, 30), (1, 129, 1), (2, 130, 30), (2, 160, 0)] {
+            assert_eq!(remaining(&seen, &[&holder(revision)], at), [expected]);
+        }
+        assert_eq!(remaining(&seen, &[&Node { age: SECOND * 28, ..holder(3) }], 161), [2]);
+    }
+
+    #[test]
+    fn patience_counts_from_the_waiters_turn() {
+        let (seen, lock) = (Observations::default(), Lock::new("k", "u", SECOND));
+        let waiter = Node::new("b".to_owned(), Entry::waiting(&lock, SECOND * 20, SECOND * 2), 2, 2);
+        assert_eq!(remaining(&seen, &[&holder(1), &waiter], 0), [30, 20]);
+        for (at, expected) in [(10, 2), (11, 1), (12, 0)] {
+            assert_eq!(remaining(&seen, &[&waiter], at), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_foreign_node_never_expires() {
+        let (seen, node) = (Observations::default(), Node::new("a".to_owned(), Entry::foreign("other"), 1, 1));
+        assert_eq!([remaining(&seen, &[&node], 0), remaining(&seen, &[&node], 9_000)], [[10], [10]]);
+    }
+}

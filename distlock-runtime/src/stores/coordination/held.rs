@@ -1,0 +1,119 @@
+//! Renewals, releases, and the results that go with them.
+
+use futures_util::future::try_join_all;
+
+use super::attempt::{Outcome, ROUNDS, Stay, races};
+use super::ledger::Record;
+use super::{CoordinatedStore, Entry, Node, Reply, Service};
+use crate::clock::Time;
+use crate::store::{Lock, LockMode, Released, Renewed};
+
+impl<S: Service> CoordinatedStore<S> {
+    pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
+        self.keep_for_result(lock);
+        let is_extended = self.rewrite(lock).await?.is_some()
+            || self.is_saved(lock).await?
+            || lock.save.is_some_and(|save| save.late) && Box::pin(self.save_late(lock)).await?;
+        Ok(if is_extended { Renewed::Extended } else { Renewed::Lost })
+    }
+
+    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute.
+    pub(super) async fn rewrite(&self, lock: &Lock<'_>) -> Reply<Option<Node>> {
+        let (mut known, entry) =
+            (self.ledger.get(lock).and_then(|record| record.granted().cloned()), Entry::holding(lock));
+        if known.is_none() {
+            return Ok(None);
+        }
+        for _ in 0..ROUNDS {
+            let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
+                self.ledger.change(lock, Record::has_no_node);
+                return Ok(None);
+            };
+            if let Some(node) = self.service.update(lock, &node, &entry).await? {
+                self.ledger.change(lock, |record| record.wrote(node.clone()));
+                return Ok(Some(node));
+            }
+            // An earlier write may have had no answer.
+            known = self.nodes_of(lock).await?.into_iter().find(|found| found.is_same(&node));
+        }
+        Err(races())
+    }
+
+    pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Reply<Released> {
+        self.keep_for_result(lock);
+        let record = self.ledger.get(lock).unwrap_or_default();
+        let held = match &record.node {
+            None if record.doubt.is_none() => false,
+            Some(node) if record.doubt.is_none() && self.remove_own(lock, node, &record).await? => {
+                self.holds_by(node, &record)
+            }
+            _ => Box::pin(self.remove_all(lock, &record)).await?,
+        };
+        let settled = record.doubt.is_none_or(|since| self.service.is_settled(since));
+        self.ledger.remove_if(lock, |record| {
+            record.has_no_node();
+            settled
+        });
+        Ok(Released { held: held || self.is_saved(lock).await?, settled })
+    }
+
+    /// Removes every node with the caller's token. Returns whether it held the lock by one of them.
+    async fn remove_all(&self, lock: &Lock<'_>, record: &Record) -> Reply<bool> {
+        let mut held = false;
+        for _ in 0..ROUNDS {
+            let mut is_complete = true;
+            for node in self.nodes_of(lock).await? {
+                let is_removed = self.remove_own(lock, &node, record).await?;
+                held |= is_removed && self.holds_by(&node, record);
+                is_complete &= is_removed;
+            }
+            if is_complete {
+                return Ok(held);
+            }
+        }
+        Err(races())
+    }
+
+    async fn remove_own(&self, lock: &Lock<'_>, node: &Node, record: &Record) -> Reply<bool> {
+        let save = lock.save.filter(|_| self.holds_by(node, record));
+        self.service.remove(&Lock { save, ..*lock }, node).await
+    }
+
+    fn holds_by(&self, node: &Node, record: &Record) -> bool {
+        record.granted().is_some_and(|granted| granted.is_same(node)) && !self.service.is_orphaned(node)
+    }
+
+    pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Reply<Vec<Node>> {
+        let view = self.service.read(&Lock { idempotent: false, ..*lock }).await?;
+        Ok(view.nodes.into_iter().filter(|node| node.entry.is_of(lock)).collect())
+    }
+
+    /// Whether the lock has a result, and an earlier request has saved it.
+    async fn is_saved(&self, lock: &Lock<'_>) -> Reply<bool> {
+        let Some(save) = lock.save else { return Ok(false) };
+        Ok(self.saved_result(lock).await?.as_deref() == Some(save.result))
+    }
+
+    pub(super) async fn saved_result(&self, lock: &Lock<'_>) -> Reply<Option<String>> {
+        self.service.read(&Lock { idempotent: true, ..*lock }).await.map(|view| view.result)
+    }
+
+    /// Saves a result whose lock has ended, by taking the lock once more. Waiters give way, or they would repeat the work.
+    async fn save_late(&self, lock: &Lock<'_>) -> Reply<bool> {
+        let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, save: None, ..*lock };
+        let view = self.service.read(plain).await?;
+        if view.result.is_some() || !view.nodes.iter().all(|node| node.entry.waits() || node.entry.is_of(lock)) {
+            return Ok(false);
+        }
+        try_join_all(view.nodes.iter().map(|node| self.service.remove(plain, node))).await?;
+        let is_ours = matches!(self.attempt(plain, &Stay::Never).await?, Outcome::Granted { .. });
+        Ok(is_ours && self.release_one(lock).await?.held)
+    }
+
+    /// A node stays while its result is unsaved, because it keeps others from repeating the work.
+    fn keep_for_result(&self, lock: &Lock<'_>) {
+        if let Some(save) = lock.save {
+            self.ledger.change(lock, |record| record.needed = Time::now().saturating_add(save.keep));
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! What this store has written for each of its callers, or may have.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::{Node, Reply};
+use crate::clock::Time;
+use crate::store::Lock;
+
+#[derive(Default)]
+pub(super) struct Ledger(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// By key and token.
+    records: HashMap<(String, String), Record>,
+    /// The sum of their charges.
+    used: usize,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Record {
+    /// The caller's node, as it was last seen.
+    pub(super) node: Option<Node>,
+    /// Whether the caller was told that it holds the lock by that node.
+    pub(super) is_granted: bool,
+    /// Since when a request that creates a node has had no answer.
+    pub(super) doubt: Option<Time>,
+    pub(super) written: Time,
+    /// Until when the caller may have a use for a node, whenever it was written.
+    pub(super) needed: Time,
+    pub(super) timeout: Duration,
+    charge: Option<usize>,
+}
+
+impl Record {
+    pub(super) fn is_expired(&self, now: Time) -> bool {
+        let ttl = self.node.as_ref().map(|node| node.entry.ttl).unwrap_or_default();
+        now >= self.needed.max(self.written.saturating_add(ttl))
+    }
+
+    pub(super) fn granted(&self) -> Option<&Node> {
+        self.node.as_ref().filter(|_| self.is_granted)
+    }
+
+    pub(super) fn wrote(&mut self, node: Node) {
+        (self.node, self.written) = (Some(node), Time::now());
+    }
+
+    pub(super) fn has_no_node(&mut self) {
+        (self.node, self.is_granted) = (None, false);
+    }
+}
+
+impl Ledger {
+    pub(super) fn get(&self, lock: &Lock<'_>) -> Option<Record> {
+        self.state().records.get(&id(lock)).cloned()
+    }
+
+    /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins now. Returns the record so far.
+    pub(super) fn begin(&self, lock: &Lock<'_>) -> Record {
+        let mut state = self.state();
+        let record = state.records.entry(id(lock)).or_default();
+        (record.needed, record.timeout) = (Time::now().saturating_add(lock.ttl), lock.timeout);
+        record.clone()
+    }
+
+    /// Ends what [`begin`](Self::begin) has begun. The record goes if nothing can be in the store.
+    pub(super) fn end(&self, lock: &Lock<'_>) {
+        self.remove_if(lock, |record| {
+            if record.doubt.is_none() {
+                record.needed = Time::default();
+            }
+            record.doubt.is_none() && record.node.is_none()
+        });
+    }
+
+    /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns the doubt so far.
+    pub(super) fn creating(&self, lock: &Lock<'_>, charge: impl FnOnce(usize) -> Reply<usize>) -> Reply<Option<Time>> {
+        let (mut state, now) = (self.state(), Time::now());
+        let State { records, used } = &mut *state;
+        let record = records.entry(id(lock)).or_default();
+        if record.charge.is_none() {
+            *used += *record.charge.insert(charge(*used)?);
+        }
+        (record.needed, record.timeout) = (now.saturating_add(lock.ttl), lock.timeout);
+        let before = record.doubt;
+        record.doubt = before.or(Some(now));
+        Ok(before)
+    }
+
+    /// Changes a record, unless a release has removed it meanwhile.
+    pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Record)) {
+        self.state().records.get_mut(&id(lock)).map(change);
+    }
+
+    pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
+        let (mut state, id) = (self.state(), id(lock));
+        if state.records.get_mut(&id).is_some_and(is_over) {
+            state.used -= state.records.remove(&id).and_then(|record| record.charge).unwrap_or_default();
+        }
+    }
+
+    /// The keys, tokens and timeouts of some records.
+    pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<(String, String, Duration)> {
+        let state = self.state();
+        let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
+        wanted.map(|((key, token), record)| (key.clone(), token.clone(), record.timeout)).collect()
+    }
+
+    /// The timeout of any caller that waits.
+    pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
+        let waits = |record: &&Record| record.node.as_ref().is_some_and(|node| node.entry.waits());
+        self.state().records.values().find(waits).map(|record| record.timeout)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn id(lock: &Lock<'_>) -> (String, String) {
+    (lock.key.to_owned(), lock.token.to_owned())
+}

@@ -1,0 +1,184 @@
+//! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives it, so no caller can block it.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{sleep, timeout};
+
+use super::Reply;
+use super::target::Target;
+use crate::clock::Time;
+use crate::store::StoreError;
+use crate::{LockError, task};
+
+/// A shorter silence says nothing about a connection.
+const SHORTEST_SILENCE: Duration = Duration::from_millis(250);
+
+/// How long the requests on a retired connection may go on.
+const DRAIN: Duration = Duration::from_secs(60);
+
+type Outcome<C> = Option<Reply<Arc<Connection<C>>>>;
+
+pub(crate) struct Link<C> {
+    /// The latest attempt to connect. Its sender lives for as long as the attempt or its connection does.
+    attempt: Mutex<Option<watch::Receiver<Outcome<C>>>>,
+}
+
+/// An attempt to connect, which callers wait for.
+pub(crate) struct Attempt<C>(watch::Sender<Outcome<C>>);
+
+pub(crate) struct Connection<C> {
+    pub(crate) client: C,
+    /// Such as `etcd at host:2379`.
+    pub(crate) name: String,
+    /// When the first request after the last answer was sent.
+    silent_since: AtomicU64,
+    is_retired: AtomicBool,
+    is_closed: watch::Sender<bool>,
+}
+
+impl<C> Link<C> {
+    pub(crate) fn new() -> Link<C> {
+        Link { attempt: Mutex::default() }
+    }
+
+    /// Returns the connection. If there is neither one nor an attempt, `begin` starts an attempt, which goes on without this future.
+    ///
+    /// # Errors
+    ///
+    /// If it fails, nothing was sent.
+    pub(crate) async fn get(&self, begin: impl FnOnce(Attempt<C>)) -> Reply<Arc<Connection<C>>> {
+        let mut attempt = self.join(begin);
+        match attempt.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(Ok(connection))) => Ok(connection.clone()),
+            Ok(Some(Err(error))) => Err(error.copy()),
+            _ => Err(StoreError::transient("the store's thread has ended, or could not be started")),
+        }
+    }
+
+    /// The same within a timeout.
+    pub(crate) async fn get_within(
+        &self,
+        time: Duration,
+        target: &Target,
+        begin: impl FnOnce(Attempt<C>),
+    ) -> Reply<Arc<Connection<C>>> {
+        let late = |_| Err(StoreError::transient(format!("{target} could not be connected to within {time:?}")));
+        timeout(time, self.get(begin)).await.unwrap_or_else(late)
+    }
+
+    fn join(&self, begin: impl FnOnce(Attempt<C>)) -> watch::Receiver<Outcome<C>> {
+        let mut latest = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_current = |attempt: &&watch::Receiver<Outcome<C>>| match &*attempt.borrow() {
+            None => attempt.has_changed().is_ok(),
+            Some(outcome) => outcome.as_ref().is_ok_and(|connection| !connection.is_retired.load(Ordering::Relaxed)),
+        };
+        if let Some(attempt) = latest.as_ref().filter(is_current) {
+            return attempt.clone();
+        }
+        let (sender, attempt) = watch::channel(None);
+        *latest = Some(attempt.clone());
+        drop(latest);
+        begin(Attempt(sender));
+        attempt
+    }
+}
+
+impl<C> Attempt<C> {
+    pub(crate) fn fail(self, error: StoreError) {
+        self.0.send_replace(Some(Err(error.nothing_done())));
+    }
+
+    /// Offers a connection until `driver` ends, somebody closes it, or the store is dropped.
+    pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
+        self.0.send_replace(Some(Ok(connection.clone())));
+        let unused = async {
+            self.0.closed().await;
+            if connection.is_retired.load(Ordering::Relaxed) {
+                sleep(DRAIN).await;
+            }
+        };
+        select(select(pin!(driver), pin!(connection.closed())), pin!(unused)).await;
+        connection.close();
+    }
+}
+
+impl<C> Connection<C> {
+    pub(crate) fn new(client: C, name: String) -> Arc<Connection<C>> {
+        let (is_retired, is_closed) = Default::default();
+        Arc::new(Connection { client, name, silent_since: u64::MAX.into(), is_retired, is_closed })
+    }
+
+    /// Awaits a request. If nothing at all is answered for that long, the connection is closed, and the next one goes to another server.
+    pub(crate) async fn within<T>(&self, time: Duration, request: impl Future<Output = T>) -> Reply<T> {
+        self.silent_since.fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
+        match timeout(time, select(pin!(request), pin!(self.closed()))).await {
+            Ok(Either::Left((answer, _))) => {
+                self.silent_since.store(u64::MAX, Ordering::Relaxed);
+                Ok(answer)
+            }
+            Ok(Either::Right(_)) => Err(StoreError::interrupted(format!("the connection to {} was closed", self.name))),
+            Err(_) => {
+                let silent_since = Time::from_nanos(self.silent_since.load(Ordering::Relaxed));
+                if Time::now().saturating_since(silent_since) >= time.max(SHORTEST_SILENCE) {
+                    self.close();
+                }
+                Err(StoreError::unanswered(format!("{} did not answer within {time:?}", self.name)))
+            }
+        }
+    }
+
+    /// Has further requests use a new connection, and lets those in flight end.
+    pub(crate) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn close(&self) {
+        self.retire();
+        self.is_closed.send_replace(true);
+    }
+
+    pub(crate) async fn closed(&self) {
+        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
+    }
+}
+
+/// A task that ends when this is dropped.
+pub(crate) struct Task(AbortHandle);
+
+impl Task {
+    pub(crate) fn of<T>(task: &JoinHandle<T>) -> Task {
+        Task(task.abort_handle())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The thread of a store's connections. It ends when this is dropped.
+pub(crate) struct IoThread {
+    pub(crate) runtime: Handle,
+    _alive: oneshot::Sender<()>,
+}
+
+impl IoThread {
+    pub(crate) fn start(name: &str) -> Result<IoThread, LockError> {
+        let (alive, dropped) = oneshot::channel();
+        let failed = |error: std::io::Error| LockError::Store {
+            operation: "start the store's thread".to_owned(),
+            attempts: 1,
+            source: StoreError::permanent(error.to_string()),
+        };
+        let runtime = task::start(name, async { drop(dropped.await) }).map_err(failed)?;
+        Ok(IoThread { runtime, _alive: alive })
+    }
+}

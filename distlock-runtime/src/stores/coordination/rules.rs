@@ -1,0 +1,125 @@
+//! Who may hold a lock: the queue, readers and permits, as pure functions of a key's entries.
+
+use std::mem::discriminant;
+use std::time::Duration;
+
+use super::{Entry, State};
+use crate::store::{LockMode, Refusal};
+
+/// How many callers from the front of a queue may hold the lock together.
+///
+/// Neither a new caller at the end nor one that leaves takes the lock from another. So a caller that is admitted stays so.
+pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
+    let (mut first, mut limit, mut count) = (None, usize::MAX, 0);
+    for mode in modes {
+        limit = limit.min(most_holders(mode));
+        if count >= limit || !are_alike(*first.get_or_insert(mode), mode) {
+            break;
+        }
+        count += 1;
+    }
+    count
+}
+
+/// Who keeps a caller from the lock, among the entries ahead of it. Each comes with the time that it has left.
+pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Refusal> {
+    let fits = |entries: &[&(&Entry, Duration)]| {
+        admitted(entries.iter().map(|(entry, _)| entry.mode).chain([mode])) > entries.len()
+    };
+    let all: Vec<_> = ahead.iter().collect();
+    if fits(&all) {
+        return None;
+    }
+    let front = admitted(all.iter().map(|(entry, _)| entry.mode));
+    let holders: Vec<_> = ahead.iter().take(front).filter(|(entry, _)| !entry.waits()).collect();
+    if fits(&holders) {
+        let (waiter, remaining) = ahead.iter().enumerate().find(|(at, (entry, _))| *at >= front || entry.waits())?.1;
+        return Some(Refusal::by(format!("{}, which waits for it", waiter.owner), *remaining));
+    }
+    // One permit is enough for the next caller. A writer needs all readers to leave.
+    let by_end = |holder: &&&(&Entry, Duration)| holder.1;
+    let is_alike = holders.iter().all(|(entry, _)| are_alike(entry.mode, mode));
+    let (holder, remaining) =
+        if is_alike { holders.iter().min_by_key(by_end) } else { holders.iter().max_by_key(by_end) }?;
+    let name = match holders.len() - 1 {
+        0 => holder.owner.clone(),
+        1 => format!("{} and 1 other", holder.owner),
+        others => format!("{} and {others} others", holder.owner),
+    };
+    Some(Refusal::by(name, *remaining))
+}
+
+/// Whether callers of another mode share the lock. They may come and go without end.
+pub(super) fn is_shared_by_others<'a>(entries: impl IntoIterator<Item = &'a Entry>, mode: LockMode) -> bool {
+    entries
+        .into_iter()
+        .any(|entry| entry.state == State::Holds && entry.mode.is_shared() && !are_alike(entry.mode, mode))
+}
+
+fn are_alike(one: LockMode, other: LockMode) -> bool {
+    discriminant(&one) == discriminant(&other)
+}
+
+fn most_holders(mode: LockMode) -> usize {
+    match mode {
+        LockMode::Exclusive => 1,
+        LockMode::Read => usize::MAX,
+        LockMode::Permits(permits) => usize::try_from(permits).unwrap_or(usize::MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use LockMode::{Exclusive, Permits, Read};
+
+    use super::*;
+    use crate::store::Lock;
+
+    #[test]
+    fn the_front_is_alike_and_within_every_limit() {
+        let table: [(&[LockMode], usize); 8] = [
+            (&[], 0),
+            (&[Exclusive, Exclusive], 1),
+            (&[Exclusive, Read], 1),
+            (&[Read, Read, Exclusive, Read], 2),
+            (&[Read, Permits(2)], 1),
+            (&[Permits(2), Permits(5), Permits(5)], 2),
+            (&[Permits(5), Permits(5), Permits(2), Permits(5)], 2),
+            (&[Permits(5), Permits(5), Permits(3), Permits(5)], 3),
+        ];
+        for (modes, expected) in table {
+            assert_eq!(admitted(modes.iter().copied()), expected, "{modes:?}");
+        }
+    }
+
+    #[test]
+    fn an_admitted_caller_stays_admitted() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..5_000 {
+            let mode = |_| random.choice([Exclusive, Read, Read, Permits(1), Permits(2), Permits(4)]).unwrap();
+            let mut modes: Vec<_> = (0..6).map(mode).collect();
+            let (before, leaves) = (admitted(modes.clone()), random.usize(..6));
+            modes.remove(leaves);
+            modes.push(Exclusive);
+            assert!(admitted(modes.clone()) >= before - usize::from(leaves < before), "{modes:?}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_a_holder_before_a_waiter() {
+        let second = Duration::from_secs(1);
+        let lock = |owner, mode| Lock { owner, mode, ..Lock::new("k", "t", second) };
+        let (anna, ben) = (Entry::holding(&lock("anna", Read)), Entry::holding(&lock("ben", Read)));
+        let (cara, other) = (Entry::waiting(&lock("cara", Exclusive), second, second), Entry::foreign("etcdctl"));
+        let named = |entries: &[&Entry], mode| {
+            let ahead: Vec<_> = entries.iter().zip(1..).map(|(entry, left)| (*entry, second * left)).collect();
+            refusal(&ahead, mode).map(|refusal| refusal.holder).unwrap_or_default()
+        };
+        assert_eq!(named(&[&anna, &ben], Read), "");
+        assert_eq!(named(&[&anna, &ben, &cara], Exclusive), "ben and 1 other");
+        assert_eq!(named(&[&anna, &cara], Read), "cara, which waits for it");
+        assert_eq!(named(&[&cara], Exclusive), "cara, which waits for it");
+        assert_eq!(named(&[&other], Read), "etcdctl");
+        assert_eq!(named(&[&anna, &other], Read), "etcdctl, which waits for it");
+    }
+}

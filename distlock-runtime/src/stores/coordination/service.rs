@@ -1,0 +1,139 @@
+//! What the algorithm needs of a server.
+
+use std::fmt;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::Entry;
+use crate::clock::Time;
+use crate::store::{LONGEST_RESULT, Lock, StoreError, Unsupported};
+
+pub(crate) type Reply<T> = Result<T, StoreError>;
+
+/// A client of a coordination service. Each method gives up after the timeout of its lock, and each read is linearizable.
+pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
+    /// Whether a key can have several nodes.
+    const HAS_QUEUE: bool;
+
+    /// How many concurrent requests keep the service busy.
+    const MAX_IN_FLIGHT: usize;
+
+    const LONGEST_RESULT: usize = LONGEST_RESULT;
+
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
+
+    fn connect(&self) -> impl Future<Output = Reply<()>> + Send;
+
+    fn ping(&self, timeout: Duration) -> impl Future<Output = Reply<()>> + Send;
+
+    /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier than the nodes.
+    fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<View>> + Send;
+
+    /// Creates a node if the key has none and, for an idempotent lock, no result.
+    fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> impl Future<Output = Reply<First>> + Send;
+
+    /// Creates a node behind all others, and reads. Also returns whether it has created one: a race may prevent that.
+    fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> impl Future<Output = Reply<(bool, View)>> + Send;
+
+    /// Writes a node unless it has changed or is gone. It saves the lock's result in the same step.
+    fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> impl Future<Output = Reply<Option<Node>>> + Send;
+
+    /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same step.
+    fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Reply<bool>> + Send;
+
+    fn base(&self, timeout: Duration) -> impl Future<Output = Reply<Option<Base>>> + Send;
+
+    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing.
+    fn set_base(&self, old: Option<Base>, value: i64, timeout: Duration) -> impl Future<Output = Reply<()>> + Send;
+
+    /// Deletes a result, and says whether there was one.
+    fn forget(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send {
+        ready(Ok(false))
+    }
+
+    /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a result is saved. Returns when it breaks.
+    fn watch(&self, _lock: &Lock<'_>, _wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send {
+        pending()
+    }
+
+    /// Whether no request that began after `since` can still be carried out, given that a later read has had its answer.
+    fn is_settled(&self, since: Time) -> bool;
+
+    /// Whether one of our nodes belongs to a session that has ended.
+    fn is_orphaned(&self, _node: &Node) -> bool {
+        false
+    }
+
+    /// Returns what a new node of this key adds to the `used` part of a session's budget.
+    ///
+    /// # Errors
+    ///
+    /// If there is no room for it.
+    fn charge(&self, _key: &str, _used: usize) -> Reply<usize> {
+        Ok(0)
+    }
+
+    /// Runs for as long as a lock manager does.
+    fn maintain(&self) -> impl Future<Output = ()> + Send;
+}
+
+pub(crate) enum First {
+    Created(Node),
+    Found(View),
+}
+
+/// A key at one moment.
+#[derive(Default)]
+pub(crate) struct View {
+    /// In the order of their creation.
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) result: Option<String>,
+    /// The version of what stays of a key without nodes, if there is such a thing: a parent, or a Lease without a holder.
+    pub(crate) shell: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    pub(crate) entry: Entry,
+    /// Tells nodes apart that have had the same name.
+    pub(crate) created: i64,
+    /// The number of the last write. It rises over all keys.
+    pub(crate) revision: i64,
+    /// What a conditional write compares.
+    pub(crate) version: i64,
+    pub(crate) session: i64,
+    /// For how long the node has been unchanged at least, if the server tells.
+    pub(crate) age: Duration,
+    /// Whether the key's shell goes with this node.
+    pub(crate) owns_shell: bool,
+}
+
+/// What is added to a revision to make a fencing token.
+#[derive(Clone, Copy)]
+pub(crate) struct Base {
+    pub(crate) value: i64,
+    pub(crate) version: i64,
+}
+
+impl Base {
+    pub(crate) fn parse(text: &[u8], version: i64) -> Reply<Base> {
+        let value = str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok());
+        let damaged =
+            || StoreError::permanent("the stored base of the fencing tokens is no number; restore or delete it");
+        Ok(Base { value: value.ok_or_else(damaged)?, version })
+    }
+}
+
+impl Node {
+    pub(crate) fn new(name: String, entry: Entry, created: i64, revision: i64) -> Node {
+        Node { name, entry, created, revision, version: revision, session: 0, age: Duration::ZERO, owns_shell: false }
+    }
+
+    pub(super) fn is_same(&self, other: &Node) -> bool {
+        (&self.name, self.created, &self.entry.token) == (&other.name, other.created, &other.entry.token)
+    }
+}

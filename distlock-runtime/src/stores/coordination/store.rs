@@ -1,0 +1,154 @@
+//! A coordination service as a `Store`.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::future::{join3, try_join_all};
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::sleep;
+
+use super::expiry::Observations;
+use super::ledger::{Ledger, Record};
+use super::{Reply, Service};
+use crate::FencingToken;
+use crate::clock::Time;
+use crate::gauge::Gauge;
+use crate::store::{
+    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
+};
+
+/// How often the background looks for lost and expired nodes of its own.
+const TICK: Duration = Duration::from_millis(250);
+
+/// How often a store with waiters checks its connection. A watch on a silent one would never tell.
+const PROBE: Duration = Duration::from_secs(1);
+
+pub(crate) struct CoordinatedStore<S> {
+    pub(super) service: S,
+    pub(super) ledger: Ledger,
+    pub(super) observations: Observations,
+    pub(super) waiters: Gauge,
+}
+
+impl<S: Service> CoordinatedStore<S> {
+    pub(crate) fn new(service: S) -> CoordinatedStore<S> {
+        let (ledger, observations, waiters) = Default::default();
+        CoordinatedStore { service, ledger, observations, waiters }
+    }
+
+    fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
+        locks: &'a [Lock<'a>],
+        answer: Answer<'a, T>,
+        one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
+    ) -> Boxed<'a, ()> {
+        let answered = move |(index, lock)| one(lock).map(move |reply| answer(index, reply));
+        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(S::MAX_IN_FLIGHT, answered))
+    }
+
+    async fn report_lost_and_clean(&self, lost: Lost) {
+        loop {
+            sleep(TICK).await;
+            let is_lost = |record: &Record| record.granted().is_some_and(|node| self.service.is_orphaned(node));
+            for (key, token, _) in self.ledger.select(is_lost) {
+                self.ledger.change(&Lock::new(&key, &token, Duration::ZERO), Record::has_no_node);
+                lost(&token);
+            }
+            let now = Time::now();
+            self.observations.forget_old(now);
+            let expired = self.ledger.select(|record| record.is_expired(now));
+            // One request finds out whether the store is up.
+            let (first, rest) = expired.split_at(expired.len().min(1));
+            for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
+                if try_join_all(chunk.iter().map(|record| self.remove_expired(record))).await.is_err() {
+                    sleep(PROBE).await;
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Removes what a caller has neither renewed nor released. The server would keep it for longer, or for ever.
+    async fn remove_expired(&self, (key, token, timeout): &(String, String, Duration)) -> Reply<()> {
+        let lock = &Lock { timeout: *timeout, ..Lock::new(key, token, Duration::ZERO) };
+        let nodes = self.nodes_of(lock).await?;
+        // An attempt that begins after this check changes the node before it relies on it.
+        if self.ledger.get(lock).is_some_and(|record| record.is_expired(Time::now())) {
+            let removed = try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
+            self.ledger.remove_if(lock, |record| !removed.contains(&false) && record.is_expired(Time::now()));
+        }
+        Ok(())
+    }
+
+    async fn probe_while_waiting(&self) {
+        loop {
+            sleep(PROBE).await;
+            if let Some(timeout) = self.ledger.timeout_of_a_waiter() {
+                drop(self.service.base(timeout).await);
+            }
+        }
+    }
+}
+
+impl<S: Service> fmt::Debug for CoordinatedStore<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.service.fmt(f)
+    }
+}
+
+impl<S: Service> Store for CoordinatedStore<S> {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        self.service.check(lock)
+    }
+
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        Box::pin(self.service.connect())
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, S::MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(self.service.ping(lock.timeout))
+    }
+
+    fn may_overtake(&self) -> bool {
+        true
+    }
+
+    fn longest_result(&self) -> usize {
+        S::LONGEST_RESULT
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(self.acquire_all(locks))
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+        S::HAS_QUEUE.then(|| async move { self.wait_in_queue(&lock, report).await }.boxed())
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Self::for_each(locks, answer, |lock| self.renew_one(lock))
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Self::for_each(locks, answer, |lock| self.release_one(lock))
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move { self.mint(&lock).await })
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        Box::pin(async move { self.saved_result(&lock).await })
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        Box::pin(async move { self.service.forget(&lock).await })
+    }
+
+    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
+        Box::pin(join3(self.report_lost_and_clean(lost), self.probe_while_waiting(), self.service.maintain()).map(drop))
+    }
+}
