@@ -1,0 +1,113 @@
+//! Which of the queued requests go into the next transaction.
+//!
+//! etcd evaluates all comparisons of a transaction before its first write, so two callers of one key would both find it free. And a release
+//! must not overtake the request that it undoes. So requests that conflict are never in flight together, and keep their order.
+
+use std::collections::{HashSet, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// A transaction may have 128 operations, with those that are nested in one of them.
+const MOST_OPERATIONS: usize = 120;
+
+/// etcd takes 1.5 MiB.
+const MOST_BYTES: usize = 1 << 20;
+
+/// What a request needs for itself: a whole key, or one node. A collision of the hashes only delays a request.
+#[derive(Clone, Copy)]
+pub(super) struct Scope {
+    key: u64,
+    node: Option<u64>,
+}
+
+pub(super) struct Queued<T> {
+    pub(super) scope: Scope,
+    pub(super) operations: usize,
+    pub(super) bytes: usize,
+    pub(super) request: T,
+}
+
+impl Scope {
+    pub(super) fn key(key: &str) -> Scope {
+        Scope { key: hash(key), node: None }
+    }
+
+    pub(super) fn node(key: &str, name: &str) -> Scope {
+        Scope { key: hash(key), node: Some(hash(name)) }
+    }
+
+    /// A read follows the requests for the whole key, and conflicts with nothing else.
+    pub(super) fn read(key: &str) -> Scope {
+        Scope { key: hash(key), node: Some(fastrand::u64(..)) }
+    }
+}
+
+fn hash(text: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    text.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[derive(Default)]
+struct Taken {
+    keys: HashSet<u64>,
+    scopes: HashSet<(u64, Option<u64>)>,
+}
+
+impl Taken {
+    /// Returns whether the scope was free.
+    fn take(&mut self, Scope { key, node }: Scope) -> bool {
+        let is_whole_key_taken = self.scopes.contains(&(key, None));
+        let (is_new_key, is_new_scope) = (self.keys.insert(key), self.scopes.insert((key, node)));
+        if node.is_none() { is_new_key } else { is_new_scope && !is_whole_key_taken }
+    }
+}
+
+/// Takes the next batch from the queue. It is empty if every request conflicts with one in flight.
+pub(super) fn next_batch<T>(queue: &mut VecDeque<Queued<T>>, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
+    let (mut taken, mut batch, mut skipped) = (Taken::default(), Vec::new(), Vec::new());
+    in_flight.for_each(|scope| _ = taken.take(scope));
+    let (mut operations, mut bytes) = (0, 0);
+    while let Some(next) = queue.pop_front() {
+        if !batch.is_empty() && (operations + next.operations > MOST_OPERATIONS || bytes + next.bytes > MOST_BYTES) {
+            skipped.push(next);
+            break;
+        }
+        if taken.take(next.scope) {
+            (operations, bytes) = (operations + next.operations, bytes + next.bytes);
+            batch.push(next);
+        } else {
+            skipped.push(next);
+        }
+    }
+    skipped.into_iter().rev().for_each(|request| queue.push_front(request));
+    batch
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batches(requests: &[(Scope, usize)], in_flight: &[Scope]) -> Vec<Vec<usize>> {
+        let queued = |(request, &(scope, bytes))| Queued { scope, operations: 1, bytes, request };
+        let mut queue = requests.iter().enumerate().map(queued).collect();
+        let next = || Some(next_batch(&mut queue, in_flight.iter().copied())).filter(|batch| !batch.is_empty());
+        std::iter::from_fn(next).map(|batch| batch.iter().map(|queued| queued.request).collect()).collect()
+    }
+
+    #[test]
+    fn conflicting_requests_keep_their_order() {
+        let (a, b, one, two) = (Scope::key("a"), Scope::key("b"), Scope::node("a", "1"), Scope::node("a", "2"));
+        let requests = [one, two, Scope::read("a"), one, a, two, b, a].map(|scope| (scope, 0));
+        assert_eq!(batches(&requests, &[]), [vec![0, 1, 2, 6], vec![3], vec![4], vec![5], vec![7]]);
+        assert_eq!(batches(&requests, &[a]), [[6]]);
+    }
+
+    #[test]
+    fn a_batch_is_bounded() {
+        let sizes = |count, bytes| {
+            let requests: Vec<_> = (0..count).map(|_| (Scope::read("a"), bytes)).collect();
+            batches(&requests, &[]).iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!([sizes(130, 1), sizes(3, 400_000), sizes(2, 1_100_000)], [[120, 10], [2, 1], [1, 1]]);
+    }
+}

@@ -1,0 +1,230 @@
+//! gRPC requests to whichever member answers.
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Builder;
+use http::{Method, StatusCode};
+use percent_encoding::percent_decode;
+use prost::Message;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
+use crate::store::StoreError;
+use crate::stores::coordination::Reply;
+use crate::stores::coordination::http2::{self, Http2, read_into};
+use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
+use crate::stores::coordination::target::Target;
+
+pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
+
+/// A flag for compression, and the length of the message.
+const FRAME_HEADER: usize = 5;
+
+pub(super) struct Client {
+    pub(super) target: Arc<Target>,
+    /// A key that the user may read.
+    probe: Range,
+    link: Link<Member>,
+    next_host: Arc<AtomicUsize>,
+    runtime: Handle,
+}
+
+pub(super) struct Member {
+    http: Http2,
+    name: String,
+    token: Mutex<Option<String>>,
+}
+
+/// Why a request has no answer to decode.
+enum Failure {
+    Status { code: u8, message: String },
+    Broken(String),
+}
+
+impl Client {
+    pub(super) fn new(target: Target, probe: Range, runtime: Handle) -> Client {
+        let next_host = Arc::new(fastrand::usize(..target.hosts.len()).into());
+        Client { target: Arc::new(target), probe, link: Link::new(), next_host, runtime }
+    }
+
+    pub(super) async fn connection(&self) -> Reply<Arc<Connection<Member>>> {
+        self.link.get(|attempt| self.begin(attempt)).await
+    }
+
+    fn begin(&self, attempt: Attempt<Member>) {
+        self.runtime.spawn(connect(attempt, self.target.clone(), self.next_host.clone(), self.probe.clone()));
+    }
+
+    /// Sends a request. If its login has expired, it logs in and sends it again.
+    pub(super) async fn call<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+        time: Duration,
+    ) -> Reply<A> {
+        let mut connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+        if connection.client.http.is_going_away() {
+            connection.close();
+            connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+        }
+        let body = frame(request);
+        let member = &connection.client;
+        let mut answer = connection.within(time, member.call(path, body.clone())).await?;
+        if answer.as_ref().is_err_and(Failure::needs_login) {
+            let logged_in = connection.within(time, member.log_in(&self.target)).await;
+            logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
+            answer = connection.within(time, member.call(path, body)).await?;
+        }
+        let answer = answer.map_err(|failure| failure.explain(&member.name));
+        if answer.as_ref().is_err_and(StoreError::is_unanswered) {
+            // The member may have lost its quorum.
+            connection.close();
+        }
+        answer
+    }
+
+    /// Notifies `wakeup` of each message of some watches, the first of which says that one has begun.
+    pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
+        let connection = self.connection().await.ok()?;
+        let (member, body) = (&connection.client, watches.iter().flat_map(frame).collect());
+        let (response, _open) =
+            member.http.send(member.request("/etcdserverpb.Watch/Watch"), body, false).await.ok()?;
+        let (mut stream, mut buffer) = (response.await.ok()?.into_body(), Vec::new());
+        while read_into(&mut stream, &mut buffer).await.ok()? {
+            while let Some(message) = unframe(&buffer) {
+                if Watched::decode(message).ok()?.canceled {
+                    return None;
+                }
+                buffer.drain(..FRAME_HEADER + message.len());
+                wakeup.notify_one();
+            }
+        }
+        None
+    }
+}
+
+async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<AtomicUsize>, probe: Range) {
+    let read = frame(&Txn::of(vec![probe.get()]));
+    let greet = async |http, name| {
+        let member = Member { http, name, token: Mutex::default() };
+        member.log_in(&target).await?;
+        // Only a member with a quorum answers this.
+        member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;
+        Ok(member)
+    };
+    match http2::connect(&target, &next_host, greet).await {
+        Ok((member, driver)) => {
+            let (name, _task) = (member.name.clone(), Task::of(&driver));
+            attempt.serve(Connection::new(member, name), driver).await;
+        }
+        Err(error) => attempt.fail(error),
+    }
+}
+
+impl Member {
+    async fn log_in(&self, target: &Target) -> Reply<()> {
+        let Some((user, password)) = target.login().await? else { return Ok(()) };
+        // etcd 3.4 refuses a login that comes with an expired token.
+        let request = grpc(&self.http, "/etcdserverpb.Auth/Authenticate");
+        let token = match self.send::<Authenticated>(request, frame(&Authenticate { user, password })).await {
+            Ok(Authenticated { token }) => Some(token),
+            Err(Failure::Status { message, .. }) if message.contains("authentication is not enabled") => None,
+            Err(failure) => return Err(failure.explain_greeting(&self.name)),
+        };
+        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+        Ok(())
+    }
+
+    async fn call<A: Message + Default>(&self, path: &str, body: Bytes) -> Result<A, Failure> {
+        self.send(self.request(path), body).await
+    }
+
+    fn request(&self, path: &str) -> Builder {
+        let token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        token.iter().fold(grpc(&self.http, path), |request, token| request.header("token", token))
+    }
+
+    async fn send<A: Message + Default>(&self, request: Builder, body: Bytes) -> Result<A, Failure> {
+        let response = self.http.call(request, body).await.map_err(Failure::Broken)?;
+        let header = |name| response.headers.get(name).map(http::HeaderValue::as_bytes);
+        let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
+        match code.filter(|_| response.status == StatusCode::OK) {
+            Some(0) => unframe(&response.body).and_then(|message| A::decode(message).ok()),
+            Some(code) => {
+                let message = percent_decode(header("grpc-message").unwrap_or_default()).decode_utf8_lossy().into();
+                return Err(Failure::Status { code, message });
+            }
+            None => None,
+        }
+        .ok_or_else(|| Failure::Broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status)))
+    }
+}
+
+/// With `hasleader`, a member without a quorum fails a request at once.
+fn grpc(http: &Http2, path: &str) -> Builder {
+    let request = http.request(Method::POST, path).header("content-type", "application/grpc");
+    request.header("te", "trailers").header("hasleader", "true")
+}
+
+fn frame(message: &impl Message) -> Bytes {
+    let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
+    [&[0][..], &length.to_be_bytes(), &message.encode_to_vec()].concat().into()
+}
+
+/// The first message, if it is complete.
+fn unframe(frames: &[u8]) -> Option<&[u8]> {
+    let ([_, length @ ..], rest) = frames.split_first_chunk::<FRAME_HEADER>()?;
+    rest.get(..usize::try_from(u32::from_be_bytes(*length)).ok()?)
+}
+
+pub(super) const NO_LEASE: &str = "requested lease not found";
+
+impl Failure {
+    fn needs_login(&self) -> bool {
+        let signs = ["invalid auth token", "revision of auth store is old", "user name is empty"];
+        matches!(self, Failure::Status { message, .. } if signs.iter().any(|sign| message.contains(sign)))
+    }
+
+    fn explain(self, name: &str) -> StoreError {
+        let (code, message) = match self {
+            Failure::Broken(why) => return StoreError::interrupted(format!("the connection to {name} broke ({why})")),
+            Failure::Status { code, message } => (code, message),
+        };
+        let text = format!("{name} answered: {message}");
+        let fixes = [
+            (
+                "space exceeded",
+                "run etcd with `--auto-compaction-retention`, then compact, defragment and disarm the alarm",
+            ),
+            ("permission denied", "our user needs `readwrite` on the prefix of distlock's keys"),
+            ("user name is empty", "write a user and a password into the URL"),
+            ("too many operations", "distlock needs the default of `--max-txn-ops`, 128"),
+        ];
+        match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
+            (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
+            _ if ["too many requests", "auth store is old", NO_LEASE].iter().any(|sign| message.contains(sign)) => {
+                StoreError::transient(text)
+            }
+            // Canceled, unknown, deadline exceeded, internal, unavailable.
+            (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
+            _ => StoreError::permanent(text),
+        }
+    }
+
+    /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows only then.
+    fn explain_greeting(self, name: &str) -> StoreError {
+        match self {
+            Failure::Broken(why) if why.contains("ertificate") => {
+                StoreError::permanent(format!("{name} refused our client certificate, or wants one ({why})"))
+            }
+            Failure::Broken(why) => StoreError::transient(format!(
+                "{name} closed the connection ({why}); check whether it expects TLS or a client certificate"
+            )),
+            status @ Failure::Status { .. } => status.explain(name),
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is the same on the wire.
+
+use prost::Message;
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Header {
+    #[prost(int64, tag = "3")]
+    pub(super) revision: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct KeyValue {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(super) key: Vec<u8>,
+    #[prost(int64, tag = "2")]
+    pub(super) create_revision: i64,
+    #[prost(int64, tag = "3")]
+    pub(super) mod_revision: i64,
+    /// How often the key was written.
+    #[prost(int64, tag = "4")]
+    pub(super) version: i64,
+    #[prost(bytes = "vec", tag = "5")]
+    pub(super) value: Vec<u8>,
+    #[prost(int64, tag = "6")]
+    pub(super) lease: i64,
+}
+
+/// The keys from `key` to before `end`. Without an end, it is the one key.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Range {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    #[prost(string, tag = "2")]
+    pub(super) end: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Ranged {
+    #[prost(message, repeated, tag = "2")]
+    pub(super) kvs: Vec<KeyValue>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Put {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    #[prost(string, tag = "2")]
+    pub(super) value: String,
+    #[prost(int64, tag = "3")]
+    pub(super) lease: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Deleted {
+    #[prost(int64, tag = "2")]
+    pub(super) count: i64,
+}
+
+/// Whether the `mod_revision` of each key in a range has a value. That of a missing key is 0.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Compare {
+    #[prost(int32, tag = "2")]
+    target: i32,
+    #[prost(string, tag = "3")]
+    key: String,
+    #[prost(int64, optional, tag = "6")]
+    mod_revision: Option<i64>,
+    #[prost(string, tag = "64")]
+    end: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Op {
+    #[prost(message, optional, tag = "1")]
+    range: Option<Range>,
+    #[prost(message, optional, tag = "2")]
+    put: Option<Put>,
+    #[prost(message, optional, tag = "3")]
+    delete: Option<Range>,
+    #[prost(message, optional, tag = "4")]
+    txn: Option<Txn>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Txn {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) compare: Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) success: Vec<Op>,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) failure: Vec<Op>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct OpAnswer {
+    #[prost(message, optional, tag = "1")]
+    pub(super) range: Option<Ranged>,
+    #[prost(message, optional, tag = "3")]
+    pub(super) delete: Option<Deleted>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) txn: Option<TxnAnswer>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct TxnAnswer {
+    #[prost(message, optional, tag = "1")]
+    pub(super) header: Option<Header>,
+    #[prost(bool, tag = "2")]
+    pub(super) succeeded: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) answers: Vec<OpAnswer>,
+}
+
+/// The seconds of a lease to grant, or the id of one to revoke.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct LeaseRequest {
+    #[prost(int64, tag = "1")]
+    pub(super) number: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Granted {
+    #[prost(int64, tag = "2")]
+    pub(super) id: i64,
+    #[prost(int64, tag = "3")]
+    pub(super) seconds: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub(super) struct Authenticate {
+    #[prost(string, tag = "1")]
+    pub(super) user: String,
+    #[prost(string, tag = "2")]
+    pub(super) password: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub(super) struct Authenticated {
+    #[prost(string, tag = "2")]
+    pub(super) token: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct WatchRequest {
+    #[prost(message, optional, tag = "1")]
+    create: Option<Watch>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Watch {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    end: String,
+    #[prost(int32, repeated, tag = "5")]
+    filters: Vec<i32>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Watched {
+    #[prost(bool, tag = "4")]
+    pub(super) canceled: bool,
+}
+
+impl Range {
+    pub(super) fn of(key: String) -> Range {
+        Range { key, end: String::new() }
+    }
+
+    pub(super) fn is_at(self, mod_revision: i64) -> Compare {
+        const MOD: i32 = 2;
+        Compare { target: MOD, key: self.key, end: self.end, mod_revision: Some(mod_revision) }
+    }
+
+    pub(super) fn get(self) -> Op {
+        Op { range: Some(self), ..Op::default() }
+    }
+
+    pub(super) fn delete(self) -> Op {
+        Op { delete: Some(self), ..Op::default() }
+    }
+
+    pub(super) fn watch_deletes(self) -> WatchRequest {
+        const NO_PUT: i32 = 0;
+        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters: vec![NO_PUT] }) }
+    }
+
+    pub(super) fn watch_all(self) -> WatchRequest {
+        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters: Vec::new() }) }
+    }
+}
+
+impl Op {
+    pub(super) fn put(key: String, value: String, lease: i64) -> Op {
+        Op { put: Some(Put { key, value, lease }), ..Op::default() }
+    }
+
+    pub(super) fn when(compare: Vec<Compare>, success: Vec<Op>, failure: Vec<Op>) -> Op {
+        Op { txn: Some(Txn { compare, success, failure }), ..Op::default() }
+    }
+
+    /// Its puts, also those in a nested transaction.
+    pub(super) fn puts(&mut self) -> impl Iterator<Item = &mut Put> {
+        let nested = self.txn.iter_mut().flat_map(|txn| &mut txn.success).filter_map(|op| op.put.as_mut());
+        self.put.iter_mut().chain(nested)
+    }
+}
+
+impl Txn {
+    pub(super) fn of(success: Vec<Op>) -> Txn {
+        Txn { success, ..Txn::default() }
+    }
+}
+
+impl TxnAnswer {
+    /// The keys that an operation has read.
+    pub(super) fn take_range(&mut self, index: usize) -> Vec<KeyValue> {
+        self.answers.get_mut(index).and_then(|answer| answer.range.take()).unwrap_or_default().kvs
+    }
+
+    /// The answer of the first operation, if that is a transaction.
+    pub(super) fn take_nested(&mut self) -> TxnAnswer {
+        self.answers.first_mut().and_then(|answer| answer.txn.take()).unwrap_or_default()
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.header.as_ref().map_or(0, |header| header.revision)
+    }
+}
