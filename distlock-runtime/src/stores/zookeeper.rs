@@ -1,0 +1,82 @@
+//! Keeps locks in ZooKeeper. A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's `InterProcessMutex`.
+
+mod service;
+mod nodes;
+mod results;
+mod session;
+mod connect;
+mod liveness;
+mod layout;
+mod errors;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::connect::Ensemble;
+use self::layout::Layout;
+use self::service::ZooKeeper;
+use super::coordination::target::{Host, Parsed, Target, decoded};
+use super::coordination::{CoordinatedStore, Settings};
+use crate::LockError;
+use crate::error::invalid;
+use crate::store::Store;
+
+const PORT: u16 = 2181;
+
+/// The longest session that a default server grants.
+const SESSION_TIMEOUT: u64 = 40;
+
+/// Makes a store. Nothing is sent before the store is used.
+pub(crate) fn open(url: &str, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
+    Ok(Arc::new(CoordinatedStore::new(ZooKeeper::new(read(url, settings)?))))
+}
+
+fn read(url: &str, settings: &Settings) -> Result<Ensemble, LockError> {
+    let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
+    let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
+    if is_tls && !cfg!(feature = "zookeeper-tls") {
+        return Err(invalid("url", "`zookeepers://` needs the feature `zookeeper-tls` of distlock"));
+    }
+    let (hosts, root) = parsed.location.split_once('/').unwrap_or((&parsed.location, ""));
+    let layout = Layout::new(&decoded(root)?)?;
+    let seconds = parsed.parameters.get("session_timeout").map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
+    let seconds = Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
+    let seconds = seconds.ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
+    let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
+        None | Some("digest") => false,
+        Some("sasl") => true,
+        Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
+    };
+    let target = Target::new("ZooKeeper", Host::list(hosts, PORT)?, is_tls, &parsed, settings)?;
+    if is_tls && target.certificates()?.roots.is_none() {
+        return Err(invalid(
+            "url",
+            "`zookeepers://` needs the server's authority; write `?cacert=`, or call `root_certificates`",
+        ));
+    }
+    Ok(Ensemble::new(target, layout, Duration::from_secs(seconds), uses_sasl))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_connect_strings() {
+        for (url, expected) in [
+            ("zookeeper://a", "ZooKeeper at a:2181 /distlock 40s"),
+            ("ZooKeeper://a:1,b/shop/locks/?session_timeout=90s", "ZooKeeper at a:1,b:2181 /shop/locks 90s"),
+            ("zookeeper://a/x//y", "the path"),
+            ("zookeeper://a/..", "the path"),
+            ("zookeeper://a?session_timeout=5", "from 6"),
+            ("zookeeper://a?session_timeout=1m", "from 6"),
+            ("zookeeper://a?auth=kerberos", "`digest` or `sasl`"),
+            ("zookeeper://a?cacert=Cargo.toml", "`zookeepers://`"),
+        ] {
+            let read = read(url, &Settings::default());
+            let text = read.map(|it| format!("{} {} {:?}", it.target, it.layout.root, it.session_timeout));
+            let text = text.unwrap_or_else(|error| error.to_string());
+            assert!(text.contains(expected), "{url}: {text}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Connects to a server, and resumes the session there.
+//!
+//! The client crate would reconnect by itself, with pauses that double and with every request that was made meanwhile. So each connection
+//! has a thread and a runtime, which end with it and take the crate's task along.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::select;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
+
+use super::errors::explain;
+use super::layout::Layout;
+use super::session::Session;
+use crate::clock::Time;
+use crate::store::StoreError;
+use crate::stores::coordination::Reply;
+use crate::stores::coordination::link::{Attempt, Connection};
+use crate::stores::coordination::target::{Host, Target};
+
+pub(super) struct Ensemble {
+    pub(super) target: Target,
+    pub(super) layout: Layout,
+    /// What is asked for. A server may grant less.
+    pub(super) session_timeout: Duration,
+    uses_sasl: bool,
+    /// The session to resume, and when it last had a connection.
+    session: Mutex<Option<(SessionInfo, Time)>>,
+    session_id: AtomicI64,
+    next_host: AtomicUsize,
+}
+
+impl Ensemble {
+    pub(super) fn new(target: Target, layout: Layout, session_timeout: Duration, uses_sasl: bool) -> Ensemble {
+        let (next_host, (session, session_id)) = (fastrand::usize(..target.hosts.len()).into(), Default::default());
+        Ensemble { target, layout, session_timeout, uses_sasl, session, session_id, next_host }
+    }
+
+    /// 0 without a session.
+    pub(super) fn session_id(&self) -> i64 {
+        self.session_id.load(Ordering::Acquire)
+    }
+
+    /// Is the whole work of a connection's thread.
+    pub(super) async fn serve(self: Arc<Self>, attempt: Attempt<Session>) {
+        let connection = match self.connect().await {
+            Ok(connection) => connection,
+            Err(error) => return attempt.fail(error),
+        };
+        let mut state = connection.client.client.state_watcher();
+        let disconnected = pin!(async {
+            while state.state() == SessionState::SyncConnected {
+                state.changed().await;
+            }
+        });
+        let heartbeats = pin!(Session::send_heartbeats(&connection, self.target.connect_timeout));
+        attempt.serve(connection.clone(), select(disconnected, heartbeats)).await;
+        self.session().iter_mut().for_each(|(_, connected)| *connected = Time::now());
+    }
+
+    /// Tries one server after the other. Two connections at once would take the session from each other.
+    async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
+        // A server with an older state refuses the session for ever.
+        if self
+            .session()
+            .as_ref()
+            .is_some_and(|(_, connected)| Time::now().saturating_since(*connected) > 2 * self.session_timeout)
+        {
+            self.set_session(None);
+        }
+        let (login, time) = (self.target.login().await?, self.target.connect_timeout);
+        let (hosts, connector, mut errors) = (&self.target.hosts, self.connector(login.as_ref())?, Vec::new());
+        for _ in hosts {
+            let Some(host) = hosts.get(self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len()) else { break };
+            let (name, sent) = (format!("ZooKeeper at {host}"), Time::now());
+            let late = || StoreError::transient(format!("{name} could not be connected to within {time:?}"));
+            match timeout(time, self.connect_to(host, &name, connector.clone())).await.unwrap_or_else(|_| Err(late())) {
+                // From here on the crate has a task, which ends only with this thread. So no other server is tried.
+                Ok(client) => {
+                    let opened = timeout(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
+                    let session = opened.map_err(|_| late())?.map_err(|error| explain(error, &name))?;
+                    return Ok(Connection::new(session, name));
+                }
+                Err(error) if error.is_transient() => errors.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(errors.pop().unwrap_or_else(|| StoreError::permanent("the URL has no server")))
+    }
+
+    async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
+        let address = format!("{}://{host}", if self.target.is_tls { "tcp+tls" } else { "tcp" });
+        let resumed = self.session().as_ref().map(|(session, _)| session.clone());
+        let mut connected =
+            resumed.into_iter().fold(connector.clone(), Connector::with_session).connect(&address).await;
+        if matches!(connected, Err(Error::SessionExpired)) {
+            self.set_session(None);
+            connected = connector.connect(&address).await;
+        }
+        match connected {
+            Err(Error::NoHosts) => Err(diagnose(host, name).await),
+            connected => {
+                connected.inspect(|client| self.set_session(Some(client))).map_err(|error| explain(error, name))
+            }
+        }
+    }
+
+    fn connector(&self, login: Option<&(String, String)>) -> Reply<Connector> {
+        let connector =
+            Client::connector().with_fail_eagerly().with_detached().with_session_timeout(self.session_timeout);
+        let connector = match login {
+            Some((user, password)) if self.uses_sasl => {
+                connector.with_sasl(SaslOptions::digest_md5(user.clone(), password.clone()))
+            }
+            Some((user, password)) => connector.with_auth("digest", format!("{user}:{password}").as_bytes()),
+            None => connector,
+        };
+        #[cfg(feature = "zookeeper-tls")]
+        if self.target.is_tls {
+            return self.tls().map(|tls| connector.with_tls(tls)).map_err(StoreError::permanent);
+        }
+        Ok(connector)
+    }
+
+    #[cfg(feature = "zookeeper-tls")]
+    fn tls(&self) -> Result<zookeeper_client::TlsOptions, String> {
+        // With two providers compiled in, rustls panics unless one is installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let certificates = self.target.certificates().map_err(|error| error.to_string())?;
+        let (roots, text) = (certificates.roots.unwrap_or_default(), String::from_utf8_lossy);
+        let tls = zookeeper_client::TlsOptions::new().with_pem_ca(&text(&roots));
+        match &certificates.client {
+            Some((certificate, key)) => tls.and_then(|tls| tls.with_pem_identity(&text(certificate), &text(key))),
+            None => tls,
+        }
+        .map_err(|error| format!("the certificates can't be used: {error}"))
+    }
+
+    fn set_session(&self, client: Option<&Client>) {
+        *self.session() = client.map(|client| (client.session().clone(), Time::now()));
+        self.session_id.store(client.map_or(0, |client| client.session_id().0), Ordering::Release);
+    }
+
+    fn session(&self) -> MutexGuard<'_, Option<(SessionInfo, Time)>> {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The crate doesn't say why it has no connection.
+async fn diagnose(host: &Host, name: &str) -> StoreError {
+    StoreError::transient(match TcpStream::connect((host.name.as_str(), host.port)).await {
+        Err(why) => format!("{name} could not be connected to ({why})"),
+        Ok(_) => format!(
+            "{name} closed the connection; it has no quorum, is at `maxClientCnxns`, or TLS or a certificate doesn't match"
+        ),
+    })
+}

@@ -1,0 +1,27 @@
+//! What the client's errors say about a request: was it carried out, and may it succeed later?
+
+use zookeeper_client::Error;
+
+use crate::store::StoreError;
+
+pub(super) fn explain(error: Error, name: &str) -> StoreError {
+    let text = format!("{name}: {error}");
+    match error {
+        Error::NoAuth => {
+            StoreError::permanent(format!("{text}; check the login, and that the ACL of the root gives it all rights"))
+        }
+        Error::AuthFailed => StoreError::permanent(format!("{text}; check the user, the password and `auth`")),
+        Error::Unimplemented => StoreError::permanent(format!("{text}; distlock needs ZooKeeper 3.6 or later")),
+        Error::BadArguments(_) | Error::InvalidAcl | Error::QuotaExceeded | Error::NoChildrenForEphemerals => {
+            StoreError::permanent(text)
+        }
+        Error::Throttled
+        | Error::NotReadOnly
+        | Error::NoNode
+        | Error::NodeExists
+        | Error::NotEmpty
+        | Error::BadVersion => StoreError::transient(text),
+        _ => StoreError::unanswered(text),
+    }
+    .with_source(error)
+}

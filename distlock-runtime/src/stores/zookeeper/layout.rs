@@ -1,0 +1,93 @@
+//! The paths of distlock's znodes. Its own begin with `%` and a lower-case letter, which no escaped key does.
+
+use std::fmt::Write;
+
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use sha2::{Digest, Sha256};
+
+use crate::LockError;
+use crate::error::invalid;
+
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
+
+/// A longer name is cut, and ends with a hash. All paths of a session must fit into one packet.
+const LONGEST_NAME: usize = 200;
+
+pub(super) struct Layout {
+    pub(super) root: String,
+}
+
+impl Layout {
+    pub(super) fn new(path: &str) -> Result<Layout, LockError> {
+        let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("distlock");
+        let is_name = |name: &str| !["", ".", ".."].contains(&name) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        if !path.split('/').all(is_name) || path.len() > LONGEST_NAME {
+            return Err(invalid(
+                "url",
+                "the path must be names of printable ASCII between single slashes, in at most 200 bytes",
+            ));
+        }
+        Ok(Layout { root: format!("/{path}") })
+    }
+
+    pub(super) fn parent(&self, key: &str) -> String {
+        format!("{}/{}", self.root, name(key))
+    }
+
+    /// Curator orders by what follows `lock-`. The UUID keeps a name from coming back after its parent was deleted.
+    pub(super) fn new_node(&self, key: &str) -> String {
+        format!("{}/_c_{}-lock-", self.parent(key), crate::task::uuid())
+    }
+
+    pub(super) fn results(&self) -> String {
+        format!("{}/%results", self.root)
+    }
+
+    /// Results are spread over 256 folders, so that each can be listed.
+    pub(super) fn folder(&self, number: u8) -> String {
+        format!("{}/{number:02x}", self.results())
+    }
+
+    /// The folder and the path of a result.
+    pub(super) fn result(&self, key: &str) -> (String, String) {
+        let folder = self.folder(Sha256::digest(key).first().copied().unwrap_or_default());
+        let path = format!("{folder}/{}", name(key));
+        (folder, path)
+    }
+
+    pub(super) fn base(&self) -> String {
+        format!("{}/%tokens", self.root)
+    }
+}
+
+fn name(key: &str) -> String {
+    let (dot, rest) = key.strip_prefix('.').map_or(("", key), |rest| ("%2E", rest));
+    let mut name = format!("{dot}{}", utf8_percent_encode(rest, ESCAPED));
+    if name.len() > LONGEST_NAME {
+        name.truncate(100);
+        name.push_str("%~");
+        Sha256::digest(key).iter().for_each(|byte| _ = write!(name, "{byte:02x}"));
+    }
+    name
+}
+
+/// The position of a child. One without a sequence number comes first, so it blocks the lock.
+pub(super) fn sequence(child: &str) -> Option<u64> {
+    child.get(child.len().checked_sub(10)?..)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_become_single_names() {
+        for (key, expected) in
+            [("order:42", "order:42"), ("a/b%", "a%2Fb%25"), ("..", "%2E."), ("ä\0\x7f", "%C3%A4%00%7F")]
+        {
+            assert_eq!(name(key), expected);
+        }
+        let [one, other] = ["a", "b"].map(|end| name(&format!("{:-<1023}{end}", "")));
+        assert!(one != other && one.len() == 166);
+    }
+}

@@ -1,0 +1,185 @@
+//! The requests that read and write a key's znodes.
+
+use zookeeper_client::MultiWriteError::OperationFailed;
+use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
+
+use super::layout::{Layout, sequence};
+use super::results;
+use super::session::Session;
+use crate::store::Lock;
+use crate::stores::coordination::{Entry, Node, View};
+
+/// How often a write is repeated in another form: with or without a parent, a folder or an earlier result.
+const FORMS: usize = 8;
+
+/// How many znodes one request reads.
+const CHUNK: usize = 500;
+
+pub(super) struct Nodes<'a> {
+    pub(super) session: &'a Session,
+    pub(super) layout: &'a Layout,
+    pub(super) lock: &'a Lock<'a>,
+}
+
+impl Nodes<'_> {
+    /// A follower may lag behind. After a write of this session, it doesn't.
+    pub(super) async fn read(&self, has_written: bool) -> Result<View, Error> {
+        let (client, parent) = (&self.session.client, self.layout.parent(self.lock.key));
+        let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.list_children(&parent));
+        if let Some(synced) = synced {
+            synced.await?;
+        }
+        let (mut children, shell) = match listed.await {
+            Err(Error::NoNode) => (Vec::new(), None),
+            children => (children?, Some(0)),
+        };
+        children.sort_by_key(|child| sequence(child));
+        let mut paths: Vec<_> = children.iter().map(|child| format!("{parent}/{child}")).collect();
+        // The result comes last. A holder that is gone by then has saved it.
+        paths.extend(self.lock.idempotent.then(|| self.layout.result(self.lock.key).1));
+        let mut found = self.get_all(&paths).await?;
+        let result = if self.lock.idempotent { found.pop().flatten() } else { None };
+        let result = result.and_then(|(data, stat)| results::decode(self.session, &data, &stat));
+        let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
+            let (data, stat) = found?;
+            let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
+            Some(Node {
+                owns_shell: children.len() == 1,
+                ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
+            })
+        };
+        Ok(View { nodes: paths.into_iter().zip(found).filter_map(node).collect(), result, shell })
+    }
+
+    async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
+        let mut found = Vec::with_capacity(paths.len());
+        for chunk in paths.chunks(CHUNK) {
+            let mut reader = self.session.client.new_multi_reader();
+            chunk.iter().try_for_each(|path| reader.add_get_data(path))?;
+            for answer in reader.commit().await? {
+                found.push(match answer {
+                    MultiReadResult::Data { data, stat } => Some((data, stat)),
+                    MultiReadResult::Error { err: Error::NoNode } => None,
+                    MultiReadResult::Error { err } => return Err(err),
+                    _ => return Err(unexpected()),
+                });
+            }
+        }
+        if found.len() == paths.len() { Ok(found) } else { Err(unexpected()) }
+    }
+
+    /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
+    pub(super) async fn create_first(&self, entry: &Entry) -> Result<Option<Node>, Error> {
+        let (session, mut writer) = (self.session, self.session.client.new_multi_writer());
+        writer.add_create(&self.layout.parent(self.lock.key), &[], &session.options(CreateMode::Container))?;
+        writer.add_create(
+            &self.layout.new_node(self.lock.key),
+            entry.encode().as_bytes(),
+            &session.options(CreateMode::EphemeralSequential),
+        )?;
+        match writer.commit().await.as_deref() {
+            // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
+            Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
+                session.wrote(stat);
+                let node = Node {
+                    version: 0,
+                    session: session.client.session_id().0,
+                    ..node(path.clone(), entry.clone(), stat)
+                };
+                Ok(Some(Node { owns_shell: true, ..node }))
+            }
+            Ok(_) => Err(unexpected()),
+            Err(OperationFailed { index: 0, source: Error::NodeExists }) => Ok(None),
+            Err(error) => Err(error.clone().into()),
+        }
+    }
+
+    pub(super) async fn append(&self, entry: &Entry, mut has_parent: bool) -> Result<(), Error> {
+        let (data, options) = (entry.encode(), self.session.options(CreateMode::EphemeralSequential));
+        for _ in 0..FORMS {
+            if has_parent {
+                match self.session.client.create(&self.layout.new_node(self.lock.key), data.as_bytes(), &options).await
+                {
+                    Err(Error::NoNode) => {}
+                    created => return created.map(|(stat, _)| self.session.wrote(&stat)),
+                }
+            } else if self.create_first(entry).await?.is_some() {
+                return Ok(());
+            }
+            has_parent = !has_parent;
+        }
+        Err(Error::NodeExists)
+    }
+
+    /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns `None` if the node has changed.
+    pub(super) async fn change(&self, node: &Node, entry: Option<&Entry>) -> Result<Option<Node>, Error> {
+        let (folder, _) = self.layout.result(self.lock.key);
+        let (mut has_result, mut deletes_parent) = (false, node.owns_shell && entry.is_none());
+        for _ in 0..FORMS {
+            match self.commit_change(node, entry, has_result, deletes_parent)?.await {
+                Ok(answers) => return Ok(Some(self.changed(node, entry, answers.first()))),
+                Err(OperationFailed { index: 0, source: Error::NoNode | Error::BadVersion }) => return Ok(None),
+                Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
+                Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
+                Err(OperationFailed { source: Error::NoNode, .. }) => {
+                    results::create_folder(self.session, &folder).await?
+                }
+                Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth, .. }) if deletes_parent => {
+                    deletes_parent = false
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(Error::BadVersion)
+    }
+
+    fn commit_change(
+        &self,
+        node: &Node,
+        entry: Option<&Entry>,
+        has_result: bool,
+        deletes_parent: bool,
+    ) -> Result<impl Future<Output = Result<Vec<MultiWriteResult>, zookeeper_client::MultiWriteError>>, Error> {
+        let (mut writer, parent) = (self.session.client.new_multi_writer(), self.layout.parent(self.lock.key));
+        let version = Some(i32::try_from(node.version).map_err(|_| unexpected())?);
+        match entry {
+            Some(entry) => writer.add_set_data(&node.name, entry.encode().as_bytes(), version)?,
+            None => writer.add_delete(&node.name, version)?,
+        }
+        if let Some(save) = &self.lock.save {
+            let (path, data) = (self.layout.result(self.lock.key).1, results::encode(save));
+            if has_result {
+                writer.add_set_data(&path, &data, None)?;
+            } else {
+                writer.add_create(&path, &data, &self.session.options(CreateMode::Persistent))?;
+            }
+            if entry.is_some() {
+                // This wakes the waiters.
+                writer.add_set_data(&parent, &[], None)?;
+            }
+        }
+        if deletes_parent {
+            // The server itself deletes only 10,000 containers a minute.
+            writer.add_delete(&parent, None)?;
+        }
+        Ok(writer.commit())
+    }
+
+    fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {
+        let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else { return old.clone() };
+        self.session.wrote(stat);
+        Node { owns_shell: old.owns_shell, ..node(old.name.clone(), entry.clone(), stat) }
+    }
+}
+
+fn node(path: String, entry: Entry, stat: &Stat) -> Node {
+    Node {
+        version: stat.version.into(),
+        session: stat.ephemeral_owner,
+        ..Node::new(path, entry, stat.czxid, stat.mzxid)
+    }
+}
+
+fn unexpected() -> Error {
+    Error::UnexpectedError("the answer doesn't fit the request".to_owned())
+}

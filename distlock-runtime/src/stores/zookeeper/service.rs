@@ -1,0 +1,271 @@
+//! ZooKeeper as a coordination service.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tracing::debug;
+use zookeeper_client::{AddWatchMode, Client, CreateMode, Error, EventType};
+
+use super::connect::Ensemble;
+use super::errors::explain;
+use super::liveness::MARGIN;
+use super::nodes::Nodes;
+use super::results;
+use super::session::Session;
+use crate::clock::Time;
+use crate::store::{Lock, StoreError, Unsupported};
+use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
+use crate::stores::coordination::{Base, Entry, First, Node, Reply, Service, State, View};
+use crate::task;
+
+/// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.
+const SESSION_BUDGET: usize = 512 << 10;
+
+/// A longer request makes the server close the connection.
+const LONGEST_RECORD: usize = 1_000_000;
+
+/// The pause before the next folder of results is looked at.
+const SWEEP_PAUSE: Duration = Duration::from_secs(5);
+
+pub(super) struct ZooKeeper {
+    ensemble: Arc<Ensemble>,
+    link: Link<Session>,
+}
+
+impl ZooKeeper {
+    pub(super) fn new(ensemble: Ensemble) -> ZooKeeper {
+        ZooKeeper { ensemble: Arc::new(ensemble), link: Link::new() }
+    }
+
+    fn begin(&self, attempt: Attempt<Session>) {
+        // Without a thread, the attempt is dropped, and its callers hear of that.
+        drop(task::start("distlock-zookeeper", self.ensemble.clone().serve(attempt)));
+    }
+
+    async fn connection(&self, time: Duration) -> Reply<Arc<Connection<Session>>> {
+        self.link.get_within(time, &self.ensemble.target, |attempt| self.begin(attempt)).await
+    }
+
+    fn nodes<'a>(&'a self, connection: &'a Connection<Session>, lock: &'a Lock<'a>) -> Nodes<'a> {
+        Nodes { session: &connection.client, layout: &self.ensemble.layout, lock }
+    }
+
+    async fn change(&self, lock: &Lock<'_>, node: &Node, entry: Option<&Entry>) -> Reply<Option<Node>> {
+        if lock.save.is_some_and(|save| save.result.len() > LONGEST_RECORD) {
+            return Err(StoreError::permanent(format!("ZooKeeper takes records of up to {LONGEST_RECORD} bytes")));
+        }
+        let connection = self.connection(lock.timeout).await?;
+        let nodes = self.nodes(&connection, lock);
+        write(&connection, lock, entry, nodes.change(node, entry)).await
+    }
+
+    /// A session lives only while it has a connection, also if no call needs one.
+    async fn stay_connected(&self) {
+        loop {
+            if let Ok(connection) = self.link.get(|attempt| self.begin(attempt)).await {
+                connection.closed().await;
+            }
+            sleep(Duration::from_millis(fastrand::u64(250..750))).await;
+        }
+    }
+
+    async fn sweep(&self) {
+        for number in (0..=u8::MAX).cycle().skip(fastrand::usize(..256)) {
+            if let Ok(connection) = self.connection(SWEEP_PAUSE).await
+                && let Err(error) = results::sweep(&connection.client, &self.ensemble.layout.folder(number)).await
+            {
+                debug!(target: "distlock", %error, "expired results were not deleted");
+            }
+            sleep(SWEEP_PAUSE).await;
+        }
+    }
+}
+
+impl Service for ZooKeeper {
+    const HAS_QUEUE: bool = true;
+    const MAX_IN_FLIGHT: usize = 256;
+    const LONGEST_RESULT: usize = 512 << 10;
+
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let session = self.ensemble.session_timeout;
+        if lock.ttl + MARGIN <= session {
+            return Ok(());
+        }
+        let reason = format!(
+            "a lock ends with its ZooKeeper session of {session:?}, so it can be at most {:?}; raise `?session_timeout=` in the URL, and the \
+             server's `maxSessionTimeout`",
+            session.saturating_sub(MARGIN)
+        );
+        Err(Unsupported { option: "ttl", reason })
+    }
+
+    async fn connect(&self) -> Reply<()> {
+        self.link.get(|attempt| self.begin(attempt)).await.map(drop)
+    }
+
+    /// A check goes through the quorum as a write does.
+    async fn ping(&self, time: Duration) -> Reply<()> {
+        let connection = self.connection(time).await?;
+        let check = async {
+            let mut writer = connection.client.client.new_multi_writer();
+            writer.add_check_version(&self.ensemble.layout.results(), -1)?;
+            Ok(writer.commit().await.map(drop)?)
+        };
+        send(&connection, time, check).await
+    }
+
+    async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
+        let connection = self.connection(lock.timeout).await?;
+        send(&connection, lock.timeout, self.nodes(&connection, lock).read(false)).await
+    }
+
+    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+        // A multi can't test that a result is missing.
+        if !lock.idempotent {
+            let connection = self.connection(lock.timeout).await?;
+            let nodes = self.nodes(&connection, lock);
+            if let Some(node) = write(&connection, lock, Some(entry), nodes.create_first(entry)).await? {
+                return Ok(First::Created(node));
+            }
+        }
+        self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done)
+    }
+
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
+        let connection = self.connection(lock.timeout).await?;
+        let nodes = self.nodes(&connection, lock);
+        write(&connection, lock, Some(entry), nodes.append(entry, seen.shell.is_some())).await?;
+        let view = send(&connection, lock.timeout, nodes.read(true)).await;
+        Ok((true, view.map_err(StoreError::after_unanswered)?))
+    }
+
+    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
+        // The session may have ended only with this connect.
+        Ok(self.change(lock, node, Some(entry)).await?.filter(|node| !self.is_orphaned(node)))
+    }
+
+    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
+        Ok(self.change(lock, node, None).await?.is_some())
+    }
+
+    async fn base(&self, time: Duration) -> Reply<Option<Base>> {
+        let connection = self.connection(time).await?;
+        let client = &connection.client.client;
+        let read = async {
+            match join(client.sync("/"), client.get_data(&self.ensemble.layout.base())).await {
+                (Ok(()), Err(Error::NoNode)) => Ok(None),
+                (synced, found) => synced.and(found).map(Some),
+            }
+        };
+        send(&connection, time, read).await?.map(|(data, stat)| Base::parse(&data, stat.version.into())).transpose()
+    }
+
+    async fn set_base(&self, old: Option<Base>, value: i64, time: Duration) -> Reply<()> {
+        let connection = self.connection(time).await?;
+        let (session, path, data) = (&connection.client, self.ensemble.layout.base(), value.to_string());
+        let write = async {
+            let written = match old.and_then(|old| old.version.try_into().ok()) {
+                Some(version) => session.client.set_data(&path, data.as_bytes(), Some(version)).await.map(drop),
+                None => session
+                    .client
+                    .create(&path, data.as_bytes(), &session.options(CreateMode::Persistent))
+                    .await
+                    .map(drop),
+            };
+            if matches!(written, Err(Error::BadVersion | Error::NodeExists)) { Ok(()) } else { written }
+        };
+        send(&connection, time, write).await
+    }
+
+    async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
+        let connection = self.connection(lock.timeout).await?;
+        send(&connection, lock.timeout, results::forget(&connection.client, &self.ensemble.layout.result(lock.key).1))
+            .await
+    }
+
+    /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it runs there.
+    async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
+        let Ok(connection) = self.connection(lock.timeout).await else { return };
+        let Session { client, runtime, .. } = &connection.client;
+        let watching = runtime.spawn(watch(client.clone(), self.ensemble.layout.parent(lock.key), wakeup.clone()));
+        let _task = Task::of(&watching);
+        drop(watching.await);
+    }
+
+    /// A session's requests are carried out in their order, and none of a connection that it has left.
+    fn is_settled(&self, _: Time) -> bool {
+        true
+    }
+
+    fn is_orphaned(&self, node: &Node) -> bool {
+        node.session != self.ensemble.session_id()
+    }
+
+    fn charge(&self, key: &str, used: usize) -> Reply<usize> {
+        // The name of a node, its sequence number and its length.
+        let bytes = self.ensemble.layout.parent(key).len() + 60;
+        let full = "this process has as many locks and waiters as one ZooKeeper session can have; use shorter keys, or another lock manager";
+        if used + bytes <= SESSION_BUDGET { Ok(bytes) } else { Err(StoreError::permanent(full)) }
+    }
+
+    async fn maintain(&self) {
+        join(self.stay_connected(), self.sweep()).await;
+    }
+}
+
+impl fmt::Debug for ZooKeeper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.ensemble.target)
+    }
+}
+
+async fn send<T>(
+    connection: &Connection<Session>,
+    time: Duration,
+    request: impl Future<Output = Result<T, Error>>,
+) -> Reply<T> {
+    connection.within(time, request).await?.map_err(|error| {
+        if error == Error::NoNode {
+            // Somebody has deleted the root. A new connection creates it.
+            connection.close();
+        }
+        explain(error, &connection.name)
+    })
+}
+
+/// Sends a write. One that begins a lease counts only if the session outlasts that.
+async fn write<T>(
+    connection: &Connection<Session>,
+    lock: &Lock<'_>,
+    entry: Option<&Entry>,
+    request: impl Future<Output = Result<T, Error>>,
+) -> Reply<T> {
+    let (session, sent) = (&connection.client, Time::now());
+    let ttl = entry.filter(|entry| entry.state == State::Holds).map(|entry| entry.ttl);
+    ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
+    let written = send(connection, lock.timeout, request).await?;
+    if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
+        return Ok(written);
+    }
+    // A new connection renews the session at the leader.
+    connection.close();
+    Err(StoreError::interrupted(format!("{} hasn't confirmed the session lately", connection.name)))
+}
+
+async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<(), Error> {
+    let mut watcher = client.watch(&parent, AddWatchMode::PersistentRecursive).await?;
+    wakeup.notify_one();
+    loop {
+        let event = watcher.changed().await;
+        match event.event_type {
+            EventType::Session => return Ok(()),
+            EventType::NodeDeleted => wakeup.notify_one(),
+            EventType::NodeDataChanged if event.path == parent => wakeup.notify_one(),
+            _ => {}
+        }
+    }
+}
