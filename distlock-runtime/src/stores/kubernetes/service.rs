@@ -1,0 +1,155 @@
+//! Nodes as requests for Leases.
+
+use std::fmt;
+use std::time::Duration;
+
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::api::{Api, Found};
+use super::lease;
+use crate::clock::Time;
+use crate::store::{Lock, LockMode, Unsupported};
+use crate::stores::coordination::{Base, Entry, First, Node, Reply, Service, State, View};
+
+/// The Lease that has the base of the fencing tokens. No key has this name.
+const TOKENS: &str = "distlock-tokens";
+
+const MAINTENANCE: Duration = Duration::from_secs(600);
+
+pub(super) struct Kubernetes(pub(super) Api);
+
+impl Kubernetes {
+    /// A patch never creates a Lease. A PUT would bring a deleted one back.
+    async fn write(&self, name: Option<&str>, body: Value, time: Duration) -> Reply<Option<View>> {
+        let (method, rest) = name.map_or((Method::POST, String::new()), |name| (Method::PATCH, format!("/{name}")));
+        self.0.call(method, &rest, Some(body), time).await?.as_ref().map(view).transpose()
+    }
+
+    /// Deletes the Leases that crashed holders have left.
+    async fn delete_expired(&self, time: Duration) -> Reply<()> {
+        let (lock, mut next) = (Lock { timeout: time, ..Lock::new("", "", Duration::ZERO) }, String::new());
+        loop {
+            let query = format!("?limit=500&labelSelector={}%3Ddistlock&continue={next}", lease::LABEL);
+            let Some(Found { object, date }) = self.0.call(Method::GET, &query, None, time).await? else {
+                return Ok(());
+            };
+            for item in object.get("items").and_then(Value::as_array).into_iter().flatten() {
+                for node in lease::view(item, date)?.nodes {
+                    if node.entry.state == State::Holds && node.age > node.entry.ttl {
+                        self.remove(&lock, &node).await?;
+                    }
+                }
+            }
+            match object.pointer("/metadata/continue").and_then(Value::as_str).filter(|next| !next.is_empty()) {
+                Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
+                None => return Ok(()),
+            }
+        }
+    }
+}
+
+impl Service for Kubernetes {
+    const HAS_QUEUE: bool = false;
+    const MAX_IN_FLIGHT: usize = 32;
+
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let (option, lacks) = match lock.mode {
+            LockMode::Exclusive if lock.idempotent => ("idempotent", "saves no result"),
+            LockMode::Exclusive => return Ok(()),
+            LockMode::Read => ("mode", "has one holder"),
+            LockMode::Permits(_) => ("permits", "has one holder"),
+        };
+        Err(Unsupported {
+            option,
+            reason: format!("a Kubernetes Lease {lacks}; use Redis, PostgreSQL, etcd or ZooKeeper"),
+        })
+    }
+
+    async fn connect(&self) -> Reply<()> {
+        self.0.connect().await?;
+        self.ping(self.0.target.connect_timeout).await
+    }
+
+    /// A dry run checks the namespace, the right to create and the server's own store.
+    async fn ping(&self, time: Duration) -> Reply<()> {
+        let lease = json!({ "metadata": { "name": "distlock-ping" } });
+        self.0.call(Method::POST, "?dryRun=All", Some(lease), time).await.map(drop)
+    }
+
+    async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
+        let found = self.0.call(Method::GET, &format!("/{}", lease::name(lock.key)), None, lock.timeout).await?;
+        found.as_ref().map_or_else(|| Ok(View::default()), view)
+    }
+
+    async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+        let created = self.write(None, lease::held(lock.key, entry, None, true), lock.timeout).await?;
+        match created.and_then(|mut view| view.nodes.pop()) {
+            Some(node) => Ok(First::Created(node)),
+            None => self.read(lock).await.map(First::Found),
+        }
+    }
+
+    async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
+        let (name, fields) =
+            (seen.shell.map(|_| lease::name(lock.key)), lease::held(lock.key, entry, seen.shell, true));
+        match self.write(name.as_deref(), fields, lock.timeout).await? {
+            Some(view) => Ok((true, view)),
+            None => Ok((false, self.read(lock).await?)),
+        }
+    }
+
+    async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
+        let patch = lease::held(lock.key, entry, Some(node.version), false);
+        Ok(self.write(Some(&node.name), patch, lock.timeout).await?.and_then(|mut view| view.nodes.pop()))
+    }
+
+    async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
+        if !node.owns_shell {
+            return Ok(self.write(Some(&node.name), lease::freed(node.version), lock.timeout).await?.is_some());
+        }
+        let options = json!({ "preconditions": { "resourceVersion": node.version.to_string() } });
+        Ok(self.0.call(Method::DELETE, &format!("/{}", node.name), Some(options), lock.timeout).await?.is_some())
+    }
+
+    async fn base(&self, time: Duration) -> Reply<Option<Base>> {
+        let Some(Found { object, .. }) = self.0.call(Method::GET, &format!("/{TOKENS}"), None, time).await? else {
+            return Ok(None);
+        };
+        let value = object.pointer("/metadata/annotations/distlock~1base").and_then(Value::as_str).unwrap_or_default();
+        Base::parse(value.as_bytes(), lease::version(&object)?).map(Some)
+    }
+
+    async fn set_base(&self, old: Option<Base>, value: i64, time: Duration) -> Reply<()> {
+        let version = old.map(|old| old.version.to_string());
+        let metadata = json!({ "name": TOKENS, "resourceVersion": version, "annotations": { "distlock/base": value.to_string() } });
+        self.write(old.map(|_| TOKENS), json!({ "metadata": metadata }), time).await.map(drop)
+    }
+
+    /// The server may go on with a request whose stream was reset.
+    fn is_settled(&self, _: Time) -> bool {
+        false
+    }
+
+    async fn maintain(&self) {
+        loop {
+            if let Err(error) = self.delete_expired(MAINTENANCE / 20).await {
+                debug!(target: "distlock", %error, "expired Leases were not deleted");
+            }
+            sleep(MAINTENANCE).await;
+        }
+    }
+}
+
+impl fmt::Debug for Kubernetes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, namespace {}", self.0.target, self.0.namespace)
+    }
+}
+
+fn view(found: &Found) -> Reply<View> {
+    lease::view(&found.object, found.date)
+}
