@@ -26,6 +26,8 @@ pub(crate) struct Request {
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
     pub(crate) schema: Option<Arc<str>>,
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    pub(crate) longest_result: usize,
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) identity: Identity,
     pub(crate) context: CallContext,
 }
@@ -38,6 +40,7 @@ impl Request {
             terms: Terms::nothing(),
             owner: "".into(),
             schema: None,
+            longest_result: 0,
             identity: Identity::default(),
             context: CallContext::nobody(),
         }
@@ -61,6 +64,7 @@ impl Request {
             terms: Terms { idempotent, ..*terms },
             owner: self.owner.clone(),
             schema: self.schema.clone(),
+            longest_result: self.longest_result,
             identity: Identity::default(),
             context: self.context.for_another_lock(),
         }

@@ -90,7 +90,7 @@ pub use self::lock::{Lock, LockMode, Save};
 pub use self::simple::{each, one_by_one};
 use crate::FencingToken;
 
-/// Keeps locks: in Redis, in PostgreSQL, or in the memory of this process.
+/// Keeps locks: in Redis, PostgreSQL, etcd, ZooKeeper or Kubernetes, or in the memory of this process.
 ///
 /// A store compares and sets in one step, and frees by itself what nobody renews. It knows keys, tokens and times, and nothing of
 /// functions, callers and lock managers. A simple store implements [`acquire`](Self::acquire), [`renew`](Self::renew) and
@@ -156,6 +156,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// background, and doesn't ask in vain. By default, no request does.
     fn may_overtake(&self) -> bool {
         false
+    }
+
+    /// The longest result that the store can save, in bytes of JSON. Its record has some hundred bytes more, and the call's keys. Default and
+    /// maximum: 1 MiB.
+    fn longest_result(&self) -> usize {
+        LONGEST_RESULT
     }
 
     /// The schema of the functions that a transaction can call, if the store is a PostgreSQL.
@@ -232,6 +238,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Box::pin(pending())
     }
 }
+
+pub(crate) const LONGEST_RESULT: usize = 1 << 20;
 
 fn no_results() -> StoreError {
     StoreError::permanent("this store saves no results")

@@ -4,6 +4,16 @@ pub(crate) mod memory;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub(crate) mod redis;
+#[cfg(feature = "etcd")]
+pub(crate) mod etcd;
+#[cfg(feature = "zookeeper")]
+pub(crate) mod zookeeper;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod kubernetes;
+#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+pub(crate) mod coordination;
+#[cfg(any(feature = "postgres", feature = "etcd", feature = "kubernetes"))]
+mod tls;
 mod certificates;
 mod credentials;
 mod url;
@@ -20,4 +30,5 @@ pub use self::memory::MemoryStore;
 pub use self::redis::ServerCheck;
 pub(crate) use self::url::unquoted;
 
+pub(crate) const PREFIX: &str = "lock:";
 pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

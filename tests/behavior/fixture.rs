@@ -3,15 +3,22 @@
 mod memory;
 mod redis;
 mod postgres;
+mod etcd;
+mod zookeeper;
+mod kubernetes;
 
 use async_trait::async_trait;
 use distlock::LockManagerBuilder;
 use futures_util::future::join_all;
 use harness::proxy::{Proxy, Way};
+use harness::server::free_port;
 
+pub(crate) use self::etcd::Etcd;
+pub(crate) use self::kubernetes::Kubernetes;
 pub(crate) use self::memory::Memory;
 pub(crate) use self::postgres::Postgres;
 pub(crate) use self::redis::Redis;
+pub(crate) use self::zookeeper::ZooKeeper;
 
 /// What a store may have, and a test may need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +41,18 @@ pub(crate) enum Capability {
 pub(crate) enum Route {
     Direct,
     Proxied,
+}
+
+impl Route {
+    /// Starts the proxies, if any, and returns the addresses for lock managers.
+    async fn to(self, addresses: Vec<String>) -> (Vec<Proxy>, String) {
+        if matches!(self, Route::Direct) {
+            return (Vec::new(), addresses.join(","));
+        }
+        let proxies = join_all(addresses.into_iter().map(|address| Proxy::start_before(address, free_port()))).await;
+        let addresses: Vec<_> = proxies.iter().map(Proxy::address).collect();
+        (proxies, addresses.join(","))
+    }
 }
 
 /// A running store. Each test has a namespace in it.
@@ -70,6 +89,15 @@ impl Entry {
             "waits" => Entry::Waiter,
             "result" => Entry::Result,
             _ => Entry::Unknown,
+        }
+    }
+
+    /// Reads a node of etcd, ZooKeeper or Kubernetes. A reservation is left out: its ttl is its time to take the lock.
+    fn of_node(data: &[u8]) -> Option<Entry> {
+        let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else { return Some(Entry::Unknown) };
+        match &node["waits"] {
+            serde_json::Value::Null => Some(Entry::Holder),
+            waits => (*waits != node["ttl"]).then_some(Entry::Waiter),
         }
     }
 }

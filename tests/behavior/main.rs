@@ -27,7 +27,7 @@ use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
 use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared};
-use crate::fixture::{Fixture, Memory, Postgres, Redis, Route};
+use crate::fixture::{Etcd, Fixture, Kubernetes, Memory, Postgres, Redis, Route, ZooKeeper};
 use crate::suite::Test;
 
 fn stores() -> Vec<Store> {
@@ -42,6 +42,12 @@ fn stores() -> Vec<Store> {
         Store::new("pgbouncer", ALL, Postgres::pooled),
         Store::redis("valkey", ALL, Options::default().valkey()),
         Store::redis("redis8", ALL, Options::default().redis_8()),
+        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers], Etcd::start),
+        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers], ZooKeeper::start),
+        Store {
+            is_missing: harness::kubernetes::is_missing(),
+            ..Store::new("kubernetes", &[Fencing, Servers], Kubernetes::start)
+        },
     ]
 }
 

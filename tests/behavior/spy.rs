@@ -169,6 +169,10 @@ impl Store for Spy {
         self.inner.may_overtake()
     }
 
+    fn longest_result(&self) -> usize {
+        self.inner.longest_result()
+    }
+
     fn schema(&self) -> Option<Arc<str>> {
         self.inner.schema()
     }

@@ -32,6 +32,8 @@ mod test_util;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod redis;
+#[cfg(feature = "coordination")]
+mod coordination;
 
 mod project;
 mod selftest;

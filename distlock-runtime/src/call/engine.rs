@@ -18,7 +18,7 @@ use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request};
-use crate::store::{Lock, Store};
+use crate::store::{LONGEST_RESULT, Lock, Store};
 use crate::{LockError, LostReason};
 
 /// For how long a shutdown waits in each of its last two steps.
@@ -99,7 +99,8 @@ impl Engine {
         let context =
             CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref(), self.failures.clone());
         let (owner, schema) = (self.owner.clone(), self.store.schema());
-        let request = Request { keys, terms, owner, schema, identity, context };
+        let longest_result = self.store.longest_result().min(LONGEST_RESULT);
+        let request = Request { keys, terms, owner, schema, longest_result, identity, context };
         let checked = self.store.check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
         checked.map_err(|why| LockError::InvalidOption { option: why.option, reason: why.reason })?;
         Ok(Arc::new(request))

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use crate::error::invalid;
-use crate::stores::{Certificates, CredentialsProvider, ServerCheck};
+use crate::stores::{Certificates, CredentialsProvider, PREFIX, ServerCheck};
 use crate::{LockError, events};
-
-const PREFIX: &str = "lock:";
 
 pub(super) struct Settings {
     pub(super) prefix: String,
@@ -58,6 +56,16 @@ impl Settings {
         Ok(())
     }
 
+    #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+    pub(super) fn for_coordination(&self) -> crate::stores::coordination::Settings {
+        crate::stores::coordination::Settings {
+            prefix: self.prefix.clone(),
+            connect_timeout: self.connect_timeout.unwrap_or(crate::stores::CONNECT_TIMEOUT),
+            certificates: self.certificates.clone(),
+            credentials: self.credentials.clone(),
+        }
+    }
+
     /// The settings that differ from their default, each with its method on the builder.
     fn changed(&self) -> impl Iterator<Item = (Setting, &'static str)> {
         let Settings {
@@ -88,13 +96,14 @@ impl Setting {
     fn purpose(self) -> &'static str {
         match self {
             Setting::Prefix => {
-                "it is for Redis, and services that share a database need different schemas: see `schema`"
+                "it is for Redis and etcd; services that share a database need different schemas: see `schema`; ZooKeeper has the path \
+                 of its URL, and Kubernetes the namespace"
             }
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
             Setting::PoolSize => "only PostgreSQL has a connection pool",
             Setting::ConnectTimeout | Setting::Credentials => "it is for stores that distlock connects to",
             Setting::Tls => {
-                "it uses no TLS, and certificates are for a URL that begins with `rediss://`, `rediss-sentinel://` or `postgres://`"
+                "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or `postgres://`"
             }
             Setting::ReplicaAcks => "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`",
             Setting::SkipCheck => "these checks are for Redis",

@@ -16,6 +16,9 @@ type Open = fn(&str, &Settings) -> Opened;
 const STORES: &[(&[&str], Open)] = &[
     (redis::SCHEMES, |url, settings| open_redis(&redis::Source::Url(url.to_owned()), settings)),
     (&["postgres", "postgresql"], open_postgres),
+    (&["etcd", "etcds"], open_etcd),
+    (&["zookeeper", "zookeepers"], open_zookeeper),
+    (&["kubernetes"], open_kubernetes),
     (&["memory"], open_memory),
 ];
 
@@ -85,10 +88,35 @@ fn open_postgres(url: &str, settings: &Settings) -> Opened {
     )
 }
 
-#[cfg(not(feature = "postgres"))]
-fn open_postgres(_: &str, _: &Settings) -> Opened {
-    Err(invalid("url", "`postgres://` needs the feature `postgres` of distlock"))
+#[cfg(feature = "etcd")]
+fn open_etcd(url: &str, settings: &Settings) -> Opened {
+    settings.check("etcd", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    crate::stores::etcd::open(url, &settings.for_coordination())
 }
+
+#[cfg(feature = "zookeeper")]
+fn open_zookeeper(url: &str, settings: &Settings) -> Opened {
+    settings.check("ZooKeeper", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    crate::stores::zookeeper::open(url, &settings.for_coordination())
+}
+
+#[cfg(feature = "kubernetes")]
+fn open_kubernetes(url: &str, settings: &Settings) -> Opened {
+    settings.check("Kubernetes", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    crate::stores::kubernetes::open(url, &settings.for_coordination())
+}
+
+/// Without its feature, a store's URL is refused. Each scheme has the name of its feature.
+macro_rules! without_feature {
+    ($($open:ident: $feature:literal),*) => {$(
+        #[cfg(not(feature = $feature))]
+        fn $open(_: &str, _: &Settings) -> Opened {
+            Err(invalid("url", concat!("`", $feature, "://` needs the feature `", $feature, "` of distlock")))
+        }
+    )*};
+}
+
+without_feature!(open_postgres: "postgres", open_etcd: "etcd", open_zookeeper: "zookeeper", open_kubernetes: "kubernetes");
 
 fn open_memory(url: &str, settings: &Settings) -> Opened {
     if !is_memory(url) {

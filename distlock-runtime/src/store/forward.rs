@@ -28,6 +28,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).may_overtake()
     }
 
+    fn longest_result(&self) -> usize {
+        (**self).longest_result()
+    }
+
     fn schema(&self) -> Option<Arc<str>> {
         (**self).schema()
     }

@@ -15,7 +15,6 @@ mod backend_pid;
 mod errors;
 mod target;
 mod sslmode;
-mod tls;
 mod url;
 
 use std::sync::Arc;

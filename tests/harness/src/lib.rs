@@ -4,16 +4,23 @@
 //! test process itself is killed (see [`tied`]).
 
 pub mod runtime;
+pub mod certificates;
 pub mod cluster;
+pub mod daemon;
+pub mod etcd;
 pub mod eventually;
 pub mod faketime;
 pub mod faults;
 pub mod holders;
 pub mod inspect;
+pub mod kubernetes;
 pub mod monitor;
 pub mod postgres;
 pub mod process;
 pub mod proxy;
+pub mod quorum;
 pub mod sentinel;
 pub mod server;
 pub mod tied;
+#[cfg(feature = "zookeeper")]
+pub mod zookeeper;

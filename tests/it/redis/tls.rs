@@ -1,9 +1,8 @@
 //! TLS in each topology, with a private certificate authority.
 
+use harness::certificates::Certificates;
 use harness::tied;
 use redis::{Client, TlsCertificates};
-use std::path::Path;
-use std::process::Command;
 
 use super::*;
 
@@ -13,7 +12,7 @@ struct Secure {
     url: String,
     port: String,
     authority: Vec<u8>,
-    files: tempfile::TempDir,
+    files: Certificates,
 }
 
 async fn secure() -> Secure {
@@ -26,15 +25,8 @@ async fn secure_for(clients: &str) -> Secure {
 }
 
 async fn secure_with(clients: &str, options: Options) -> Secure {
-    let files = tempfile::tempdir().unwrap();
-    let key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2";
-    openssl(files.path(), &format!("req -x509 {key} -subj /CN=authority -keyout ca.key -out ca.pem"));
-    let signed = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:localhost,IP:127.0.0.1";
-    openssl(files.path(), &format!("req -x509 {key} {signed} -subj /CN=localhost -keyout key.pem -out cert.pem"));
-    openssl(files.path(), &format!("req -x509 {key} {signed} -subj /CN=client -keyout client.key -out client.pem"));
-    openssl(files.path(), &format!("req -x509 {key} -subj /CN=stranger -keyout stranger.key -out stranger.pem"));
-
-    let path = |name: &str| files.path().join(name).to_str().unwrap().to_owned();
+    let files = Certificates::new();
+    let path = |name| files.path(name);
     let port = free_port().to_string();
     let options = options
         .directive("tls-port", &port)
@@ -43,13 +35,13 @@ async fn secure_with(clients: &str, options: Options) -> Secure {
         .directive("tls-ca-cert-file", &path("ca.pem"))
         .directive("tls-auth-clients", clients);
     let server = options.start().await;
-    let authority = std::fs::read(files.path().join("ca.pem")).unwrap();
+    let authority = files.pem("ca.pem");
     Secure { server, url: format!("rediss://localhost:{port}"), port, authority, files }
 }
 
 impl Secure {
     fn pem(&self, name: &str) -> Vec<u8> {
-        std::fs::read(self.files.path().join(name)).unwrap()
+        self.files.pem(name)
     }
 
     /// Trusts the server.
@@ -59,7 +51,7 @@ impl Secure {
 
     /// A sentinel that names the server, and its URL.
     async fn sentinel(&self, clients: &str) -> (Ended, String) {
-        let (port, folder) = (free_port(), self.files.path());
+        let (port, folder) = (free_port(), self.files.folder.path());
         let file = folder.join("sentinel.conf");
         let tls = format!(
             "tls-cert-file cert.pem\ntls-key-file key.pem\ntls-ca-cert-file ca.pem\ntls-auth-clients {clients}\ntls-replication yes"
@@ -73,11 +65,6 @@ impl Secure {
             .await;
         (sentinel, format!("rediss-sentinel://localhost:{port}#secured"))
     }
-}
-
-fn openssl(folder: &Path, arguments: &str) {
-    let output = Command::new("openssl").args(arguments.split(' ')).current_dir(folder).output().unwrap();
-    assert!(output.status.success(), "openssl {arguments}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[tokio::test]
@@ -103,7 +90,7 @@ pub(crate) async fn lock_once(arguments: &[&str]) {
 async fn the_system_authorities_are_trusted() {
     let secure = secure().await;
     let (sentinel, url) = secure.sentinel("no").await;
-    let authority = secure.files.path().join("ca.pem");
+    let authority = secure.files.folder.path().join("ca.pem");
     let environment = [("SSL_CERT_FILE", authority.to_str().unwrap())];
     Child::spawn_with("tls: lock once", &[&url], &environment).await.event("done").await;
     assert!(secure.server.calls().await.contains_key("role"), "the server was not asked for its role");

@@ -8,7 +8,6 @@ use harness::process::Child;
 use harness::proxy::Proxy;
 
 use crate::client::Orders;
-use crate::rights;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
@@ -56,13 +55,13 @@ impl Clients {
         let is_direct = world.topology == Topology::Postgres && number % 5 == 4;
         let links: &[Proxy] = if is_direct { &[] } else { links };
         let orders = Orders {
-            locks: rights::logged_in(&world.url(links)),
+            locks: world.login_url(links),
             store: world.store.url(),
             folder: self.folder.clone(),
             number,
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
-            only_exclusive: world.topology == Topology::Redlock,
+            only_exclusive: world.topology.has_only_exclusive_locks(),
             plant: self.plant,
         };
         let arguments = orders.to_arguments();

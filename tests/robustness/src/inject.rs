@@ -131,6 +131,9 @@ async fn of_server(world: &World, fault: &Fault) {
     if let Some(server) = world.postgres() {
         return postgres::strike(world, server, fault).await;
     }
+    if let Some(servers) = world.consensus() {
+        return servers.strike(fault).await;
+    }
     let primaries = world.primaries().await;
     let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else { return };
     let (keys, from) = (world.locks_of(server).await, now());

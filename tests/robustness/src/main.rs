@@ -10,6 +10,7 @@ mod run;
 mod world;
 mod rights;
 mod postgres;
+mod consensus;
 mod plan;
 mod inject;
 mod watch;

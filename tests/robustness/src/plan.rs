@@ -80,6 +80,8 @@ pub(crate) enum FaultKind {
     Failover,
     /// The primary is cut off from its replicas, and from the sentinels or other nodes, and not from the clients.
     Isolate,
+    /// The leader and a follower are killed, or stand still.
+    LoseQuorum,
     /// So many sentinels stand still.
     FreezeSentinels(usize),
     /// A sentinel is killed, and comes back.
@@ -149,13 +151,14 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     let forbidden = FaultKind::Forbid(rights[random.usize(..rights.len())]);
     let harmless: &[FaultKind] = match topology {
         Topology::Postgres => &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, forbidden],
+        _ if topology.has_consensus() => &[],
         _ => &[FaultKind::Pause, FaultKind::Disconnect, FaultKind::ForgetScripts, FaultKind::OutOfMemory, forbidden],
     };
     let more = of_topology(topology);
     let at = random.usize(..harmless.len() + more.len());
     let kind = harmless.iter().chain(more).nth(at).copied().unwrap_or(FaultKind::Pause);
-    // A PostgreSQL needs more time until all is well again.
-    let pace = if topology == Topology::Postgres { 2 } else { 1 };
+    // These need more time until all is well again.
+    let pace = if topology.has_consensus() { 4 } else { 1 + u32::from(topology == Topology::Postgres) };
     let after = Duration::from_millis(random.u64(200..1_500)) * pace;
     let lasts = TTL.mul_f64(0.1 + 1.4 * random.f64());
     // As many as there are locks of all kinds.
@@ -217,6 +220,18 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::StepServer(5),
             FaultKind::StepServer(-5),
         ],
+        Topology::Etcd | Topology::Zookeeper => {
+            &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::Isolate, FaultKind::LoseQuorum]
+        }
+        // The last two hit the API server, and the others its etcd.
+        Topology::Kubernetes => &[
+            FaultKind::Freeze,
+            FaultKind::RestartWithData,
+            FaultKind::Isolate,
+            FaultKind::LoseQuorum,
+            FaultKind::Pause,
+            FaultKind::Crash,
+        ],
     }
 }
 
@@ -245,6 +260,8 @@ mod tests {
             (Topology::Cluster, 22),
             (Topology::Redlock, 19),
             (Topology::Postgres, 17),
+            (Topology::Etcd, 14),
+            (Topology::Kubernetes, 16),
         ] {
             let plan = Plan::of(1, topology, 5, Duration::from_secs(600));
             let kinds = plan.of_clients.iter().chain(&plan.of_servers);

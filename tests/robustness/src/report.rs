@@ -53,7 +53,7 @@ impl Report {
     }
 
     fn coverage(&self) -> Coverage {
-        Coverage::of(&self.checked.events, &self.checked.holds, self.topology == Topology::Redlock)
+        Coverage::of(&self.checked.events, &self.checked.holds, self.topology.has_only_exclusive_locks())
     }
 
     /// How calls ended, and how often.

@@ -14,7 +14,7 @@ use crate::plan::Plan;
 use crate::report::{Report, Verdict};
 use crate::settings::{Settings, Topology};
 use crate::world::World;
-use crate::{inject, rights, timeline, watch};
+use crate::{inject, timeline, watch};
 
 /// What two slow cores may take for a few commands.
 const SLACK: Duration = Duration::from_secs(5);
@@ -122,7 +122,7 @@ async fn stopped(clients: Clients) -> Vec<String> {
 
 /// The locks that a newcomer can't have within one ttl after the end of all faults.
 async fn not_free(world: &World) -> Vec<String> {
-    let locks = LockManager::builder().url(rights::logged_in(&world.url(&[]))).build().await;
+    let locks = LockManager::builder().url(world.login_url(&[])).ttl(Duration::from_secs(3)).build().await;
     let locks = match locks {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
@@ -153,6 +153,9 @@ fn copy(from: &Path, to: &Path, world: &World) {
     }
     if let Some(server) = world.postgres() {
         let _ = std::fs::write(to(&format!("server-{}", server.address())), server.log());
+    }
+    for (number, member) in world.consensus().iter().flat_map(|servers| servers.quorum().members.iter().enumerate()) {
+        let _ = std::fs::write(to(&format!("member-{number}")), member.log());
     }
     for sentinel in world.sentinels() {
         let _ = std::fs::write(to(&format!("sentinel-{}", sentinel.address())), sentinel.log());

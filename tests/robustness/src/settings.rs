@@ -17,8 +17,8 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are. `all` has each for its part of the time.
-    #[arg(long, value_enum, default_value = "all")]
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, etcd, zookeeper or kubernetes. `all` has each for its part of the time.
+    #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with five tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
@@ -46,23 +46,26 @@ fn clients(text: &str) -> Result<usize, String> {
     if (2..=50).contains(&clients) { Ok(clients) } else { Err("from 2 to 50".to_owned()) }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug)]
 enum Choice {
     All,
-    Single,
-    Sentinel,
-    Cluster,
-    Redlock,
-    Postgres,
+    One(Topology),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+fn choice(text: &str) -> Result<Choice, String> {
+    if text == "all" { Ok(Choice::All) } else { Topology::from_str(text, true).map(Choice::One) }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topology {
     Single,
     Sentinel,
     Cluster,
     Redlock,
     Postgres,
+    Etcd,
+    Zookeeper,
+    Kubernetes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -108,7 +111,19 @@ impl Topology {
             Topology::Cluster => "cluster",
             Topology::Redlock => "redlock",
             Topology::Postgres => "postgres",
+            Topology::Etcd => "etcd",
+            Topology::Zookeeper => "zookeeper",
+            Topology::Kubernetes => "kubernetes",
         }
+    }
+
+    pub(crate) fn has_only_exclusive_locks(self) -> bool {
+        matches!(self, Topology::Redlock | Topology::Kubernetes)
+    }
+
+    /// Whether a quorum has each write, so that no fault excuses a forgotten lock.
+    pub(crate) fn has_consensus(self) -> bool {
+        matches!(self, Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes)
     }
 }
 
@@ -127,16 +142,11 @@ impl Settings {
 
     /// One after the other, each for how long.
     pub(crate) fn topologies(&self) -> Vec<(Topology, Duration)> {
-        let all = [Topology::Single, Topology::Sentinel, Topology::Cluster, Topology::Redlock, Topology::Postgres];
         let topologies = match self.topology {
+            Choice::One(topology) => vec![topology],
             // What is planted is found on one server, if anywhere.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
-            Choice::All => all.to_vec(),
-            Choice::Single => vec![Topology::Single],
-            Choice::Sentinel => vec![Topology::Sentinel],
-            Choice::Cluster => vec![Topology::Cluster],
-            Choice::Redlock => vec![Topology::Redlock],
-            Choice::Postgres => vec![Topology::Postgres],
+            Choice::All => Topology::value_variants().to_vec(),
         };
         let each = Duration::from_secs_f64(self.minutes * 60.0) / u32::try_from(topologies.len()).unwrap_or(1);
         topologies.into_iter().map(|topology| (topology, each)).collect()

@@ -13,6 +13,7 @@ use redis::cmd;
 use tokio::time::sleep;
 
 use crate::client::calls::{KEYS, current_order};
+use crate::consensus::Consensus;
 use crate::journal::Journal;
 use crate::loss::CONFIRMED_FAILOVER;
 use crate::settings::Topology;
@@ -49,6 +50,7 @@ enum Servers {
     Guarded(Guarded),
     Cluster(Cluster),
     Postgres(Postgres),
+    Consensus(Box<Consensus>),
 }
 
 impl World {
@@ -75,6 +77,9 @@ impl World {
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
             Topology::Postgres => Servers::Postgres(postgres::start().await),
+            Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes => {
+                Servers::Consensus(Box::new(Consensus::start(topology).await))
+            }
         };
         let journal = Journal::open(&folder.join("journal"));
         let mut world = World { topology, journal, store: Server::start().await, shared: Vec::new(), acks, servers };
@@ -86,7 +91,7 @@ impl World {
     /// Why something may be forgotten when a primary is replaced.
     pub(crate) fn failover(&self) -> &'static str {
         let replicas = match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) => 0,
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
@@ -109,13 +114,17 @@ impl World {
         if let Servers::Postgres(server) = &self.servers { Some(server) } else { None }
     }
 
+    pub(crate) fn consensus(&self) -> Option<&Consensus> {
+        if let Servers::Consensus(servers) = &self.servers { Some(servers) } else { None }
+    }
+
     /// All Redis servers with locks.
     pub(crate) fn servers(&self) -> &[Server] {
         match &self.servers {
             Servers::Plain(servers) => servers,
             Servers::Guarded(guarded) => &guarded.servers,
             Servers::Cluster(cluster) => &cluster.nodes,
-            Servers::Postgres(_) => &[],
+            Servers::Postgres(_) | Servers::Consensus(_) => &[],
         }
     }
 
@@ -134,6 +143,7 @@ impl World {
                 }
             }
             Servers::Postgres(server) => links.push(Proxy::before_postgres(server).await),
+            Servers::Consensus(servers) => links = servers.links().await,
             Servers::Guarded(_) | Servers::Cluster(_) => {}
         }
         links
@@ -155,13 +165,24 @@ impl World {
                 format!("redis-cluster://{}", hosts.join(","))
             }
             Servers::Postgres(server) => links.first().map_or_else(|| server.url(), Proxy::url),
+            Servers::Consensus(servers) => servers.url(links),
         }
+    }
+
+    /// The same for the clients' user.
+    pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
+        if self.topology.has_consensus() { self.url(links) } else { rights::logged_in(&self.url(links)) }
     }
 
     /// What each request for a lock has in it, and no other request.
     pub(crate) fn in_requests(&self) -> &'static str {
-        // A prepared statement has no SQL in it, but a token: a UUID of version 4.
-        if self.postgres().is_some() { "-4" } else { "lock:" }
+        match self.topology {
+            // A prepared statement has no SQL in it, but a token: a UUID of version 4.
+            Topology::Postgres | Topology::Zookeeper => "-4",
+            // TLS shows nothing.
+            Topology::Kubernetes => "",
+            _ => "lock:",
+        }
     }
 
     pub(crate) fn note(&self, what: &str) {
@@ -196,7 +217,7 @@ impl World {
     /// Has another server take the place of a primary, by command.
     pub(crate) async fn fail_over(&self, primary: &Server, victim: usize) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
                 // It refuses while one is under way, or where it knows of no sound replica.
@@ -238,7 +259,7 @@ impl World {
     /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from clients; or mends that.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
             Servers::Guarded(_) => {
                 let change = if is_cut_off { Proxy::blackhole } else { Proxy::pass };
                 primary.link().into_iter().for_each(change);
@@ -292,7 +313,7 @@ impl World {
     /// Waits until there are as many primaries as there are to be, and everybody knows them.
     pub(crate) async fn settles(&self) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
             Servers::Guarded(guarded) => {
                 let settled = || async {
                     let primaries = self.primaries().await;
@@ -332,6 +353,9 @@ impl World {
             }
             if let Some(server) = self.postgres() {
                 left.extend(server.query("SELECT name FROM stands").await.into_iter().flatten().flatten());
+            }
+            if let Some(servers) = self.consensus() {
+                left.extend(servers.nodes().await);
             }
             // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
             left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));

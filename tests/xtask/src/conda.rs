@@ -7,10 +7,11 @@ use crate::needs::{runs, succeed};
 
 const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools");
 
-/// Installs Valkey 9 and Redis 8. Returns whether both are there.
+/// Installs Valkey 9, Redis 8 and the Kubernetes API server. Returns whether all are there.
 pub(crate) fn install_servers() -> Result<bool, String> {
     Ok(install("valkey-server", "9.1", "valkey-server")?.is_some()
-        && install("redis-server", "8", "redis-server")?.is_some())
+        && install("redis-server", "8", "redis-server")?.is_some()
+        && install("kubernetes-server", "1.34", "kube-apiserver")?.is_some())
 }
 
 /// Returns the path of a package's `program`, or `None` if it is missing and there is no `micromamba`.

@@ -13,11 +13,11 @@ const HELP: &str = "\
 Usage: cargo xtask <command>
 
   test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers:
-            Debian's packages as root, and Valkey 9 and Redis 8 from conda-forge into target/, if there is micromamba
+            Debian's packages as root, and Valkey 9, Redis 8 and Kubernetes from conda-forge into target/, if there is micromamba
   full      the same, then the oldest Rust and `redis`, the semver check, load tests, the drill, new seeds, a soak run and planted faults
   plant     plants faults in a copy of the code, and requires a named test to fail for each
   robustness
-            makes faults at random on five topologies, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
+            makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks on Redis and PostgreSQL, and writes
             docs/comparison.md and docs/resilience.md: about twenty minutes; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more

@@ -15,6 +15,12 @@ const NEEDS: &[Need] = &[
     Need { package: "prometheus", is_there: has_prometheus },
     Need { package: "postgresql", is_there: has_postgres },
     Need { package: "pgbouncer", is_there: has_pgbouncer },
+    Need { package: "etcd-server", is_there: || runs("etcd", "--version") },
+    Need { package: "etcd-client", is_there: || runs("etcdctl", "version") },
+    Need { package: "curl", is_there: || runs("curl", "--version") },
+    Need { package: "libzookeeper-java", is_there: || Path::new("/usr/share/java/zookeeper.jar").exists() },
+    Need { package: "libcurator-recipes-java", is_there: || Path::new("/usr/share/java/curator-recipes.jar").exists() },
+    Need { package: "default-jdk-headless", is_there: || runs("javac", "--version") },
 ];
 
 /// Installs the packages that are missing; does nothing where all are there.
@@ -32,8 +38,8 @@ pub(crate) fn install_missing() -> Result<(), String> {
     println!("==> installing with apt-get, as root: {}", missing.join(" "));
     succeed(&mut apt_get(&["update"]))?;
     succeed(apt_get(&["install", "--yes", "--no-install-recommends"]).args(&missing))?;
-    for service in ["prometheus", "pgbouncer"] {
-        if missing.contains(&service) {
+    for service in ["prometheus", "pgbouncer", "etcd"] {
+        if missing.iter().any(|package| package.starts_with(service)) {
             stop_service(service);
         }
     }
@@ -97,8 +103,8 @@ fn apt_get(arguments: &[&str]) -> Command {
     command
 }
 
-/// Debian also starts a service with `prometheus`, which would go on to collect and to write what nobody asked for, and one with
-/// `pgbouncer`. Only the programs are wanted. Where there is no systemd, as in a container, `service` and `update-rc.d` look at
+/// Debian also starts a service with `prometheus`, which would go on to collect and to write what nobody asked for, and one each with
+/// `pgbouncer` and `etcd-server`. Only the programs are wanted. Where there is no systemd, as in a container, `service` and `update-rc.d` look at
 /// `/etc/init.d`; where nothing was started they have nothing to do, so how they end says nothing.
 fn stop_service(name: &str) {
     for command in [["service", name, "stop"], ["update-rc.d", name, "disable"]] {

@@ -57,14 +57,20 @@ pub(crate) fn test() -> Result<(), String> {
     needs::install_missing()?;
     let has_new_servers = conda::install_servers()?;
     if !has_new_servers && std::env::var("CI").is_ok_and(|ci| ci == "true") {
-        return Err("CI must test Valkey 9 and Redis 8; install micromamba".to_owned());
+        return Err("CI must test Valkey 9, Redis 8 and Kubernetes; install micromamba".to_owned());
     }
     in_order(BUILD)?;
-    let tests = if has_new_servers { TESTS.to_owned() } else { format!("{TESTS} -- --skip redis::native::") };
+    let tests = if has_new_servers {
+        TESTS.to_owned()
+    } else {
+        format!("{TESTS} -- --skip redis::native:: --skip coordination::kubernetes::")
+    };
     side_by_side(|| in_order(&[("tests", &tests)]).and_then(|()| random_faults()), BACKGROUND)?;
     if !has_new_servers {
-        println!("NOT RUN without micromamba: `valkey::*` and `redis8::*` of the behaviour suite, and these:");
-        in_order(&[("list", cargo!(test "--quiet --test it -- --list redis::native::"))])?;
+        println!(
+            "NOT RUN without micromamba: `valkey::*`, `redis8::*` and `kubernetes::*` of the behaviour suite, and these:"
+        );
+        in_order(&[("list", cargo!(test "--quiet --test it -- --list redis::native:: coordination::kubernetes::"))])?;
     }
     Ok(())
 }

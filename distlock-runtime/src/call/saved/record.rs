@@ -18,14 +18,11 @@ use crate::text::OneLine;
 
 const FORMAT: u32 = 2;
 
-/// The longest result, in bytes of JSON.
-const LONGEST: usize = 1 << 20;
-
 /// Returns the record to save. If the value can't be replayed, the record says why: the work is done all the same.
 pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let (request, token) = (lease.request(), lease.token());
     let identity = &request.identity;
-    let (error, result) = match to_json(value) {
+    let (error, result) = match to_json(value, request.longest_result) {
         // A result that fails the check stays in the record, for the operator.
         Ok(json) => (identity.result_type.and_then(|known| known.check(value, json.get()).err()), Some(json)),
         Err(why) => (Some(why), None),
@@ -49,10 +46,10 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     serde_json::to_string(&record).unwrap_or_default()
 }
 
-fn to_json<T: Serialize>(value: &T) -> Result<Box<RawValue>, String> {
+fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
-        Ok(Ok(json)) if json.get().len() > LONGEST => {
-            Err(format!("it has {} bytes as JSON, and at most {LONGEST} can be saved", json.get().len()))
+        Ok(Ok(json)) if json.get().len() > longest => {
+            Err(format!("it has {} bytes as JSON, and at most {longest} can be saved", json.get().len()))
         }
         Ok(Ok(json)) => Ok(json),
         Ok(Err(error)) => Err(format!("it can't be written as JSON: {error}")),

@@ -3,11 +3,11 @@
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::tls::{Trust, connector};
 use super::url::{Parameters, bad};
 use crate::LockError;
 use crate::error::invalid;
 use crate::stores::certificates::Certificates;
+use crate::stores::tls::{Trust, config};
 
 pub(super) struct Tls {
     pub(super) mode: SslMode,
@@ -78,7 +78,8 @@ impl Tls {
         if self.mode == SslMode::Disable {
             certificates.none_for("the URL has `sslmode=disable`")?;
         }
-        connector(self.trust, &certificates)
+        // `sslnegotiation=direct` needs the protocol.
+        config(self.trust, &certificates, b"postgresql").map(MakeRustlsConnect::new)
     }
 }
 

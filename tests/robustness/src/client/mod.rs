@@ -83,6 +83,8 @@ pub(crate) fn play(arguments: &[String]) {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
+    // So does the reactor of the ZooKeeper client, which also has a thread.
+    async_io::block_on(async_io::Timer::after(Duration::from_millis(1)));
     let before = leaks::Held::now();
     let runtime = runtime();
     let mut wrong = runtime.block_on(work(orders));

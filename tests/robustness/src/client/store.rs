@@ -156,6 +156,10 @@ impl Store for ClientStore {
         self.store.may_overtake()
     }
 
+    fn longest_result(&self) -> usize {
+        self.store.longest_result()
+    }
+
     fn schema(&self) -> Option<Arc<str>> {
         self.store.schema()
     }

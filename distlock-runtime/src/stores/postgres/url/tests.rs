@@ -6,7 +6,7 @@ use super::Parameters;
 use crate::stores::certificates::Certificates;
 use crate::stores::postgres::Settings;
 use crate::stores::postgres::target::Target;
-use crate::stores::postgres::tls::Trust;
+use crate::stores::tls::Trust;
 use crate::stores::url::random_password;
 
 /// Reads `NAME=value .. postgres://..`.

@@ -8,7 +8,6 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::LockError;
 use crate::error::invalid;
@@ -16,6 +15,7 @@ use crate::stores::certificates::Certificates;
 
 /// Whom to trust. The first two are what `psql` does unless it's told otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "postgres"), allow(dead_code))]
 pub(super) enum Trust {
     /// The connection is encrypted, and the server may be anybody.
     Anybody,
@@ -25,7 +25,8 @@ pub(super) enum Trust {
     AuthorityAndName,
 }
 
-pub(super) fn connector(trust: Trust, certificates: &Certificates) -> Result<MakeRustlsConnect, LockError> {
+/// `protocol` is offered by ALPN.
+pub(super) fn config(trust: Trust, certificates: &Certificates, protocol: &[u8]) -> Result<ClientConfig, LockError> {
     // Without a provider, rustls panics. An error means that the application has installed one, and that one stays.
     #[allow(deprecated, reason = "newer versions of rustls prefer another provider")]
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -56,9 +57,8 @@ pub(super) fn connector(trust: Trust, certificates: &Certificates) -> Result<Mak
             builder.with_client_auth_cert(chain, key).map_err(unusable)?
         }
     };
-    // `sslnegotiation=direct` needs this.
-    config.alpn_protocols = vec![b"postgresql".to_vec()];
-    Ok(MakeRustlsConnect::new(config))
+    config.alpn_protocols = vec![protocol.to_vec()];
+    Ok(config)
 }
 
 fn roots(certificates: &Certificates) -> RootCertStore {

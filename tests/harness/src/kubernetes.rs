@@ -1,0 +1,142 @@
+//! A real `kube-apiserver` with RBAC, on an etcd of its own. It has no nodes and no controllers.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::certificates::Certificates;
+use crate::daemon::{Daemon, HEAVY_START, words};
+use crate::etcd::{self, Etcd};
+use crate::server::free_port;
+
+/// The user `app` has no rights but those of [`Kubernetes::create_namespace`].
+pub const APP_TOKEN: &str = "app-token";
+pub const ADMIN_TOKEN: &str = "admin-token";
+
+/// Those that the guide names.
+const VERBS: [&str; 5] = ["get", "list", "create", "patch", "delete"];
+
+pub struct Kubernetes {
+    pub server: Daemon,
+    pub address: String,
+    /// Also has the file `token`, with that of `app`.
+    pub files: Certificates,
+    pub etcd: Etcd,
+}
+
+pub fn program(name: &str) -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), "../../target/tools/kubernetes-server-1.34/bin", name].iter().collect()
+}
+
+pub fn is_missing() -> bool {
+    !program("kube-apiserver").exists()
+}
+
+impl Kubernetes {
+    pub async fn start() -> Kubernetes {
+        Kubernetes::start_on(etcd::Options::single("").start().await).await
+    }
+
+    pub async fn start_on(etcd: Etcd) -> Kubernetes {
+        let _turn = HEAVY_START.lock().await;
+        let (files, port) = (Certificates::new(), free_port());
+        fs::write(files.path("users.csv"), format!("{ADMIN_TOKEN},admin,1,system:masters\n{APP_TOKEN},app,2\n"))
+            .unwrap();
+        fs::write(files.path("token"), format!("{APP_TOKEN}\n")).unwrap();
+        let [users, certificate, key, authority] =
+            ["users.csv", "cert.pem", "key.pem", "ca.pem"].map(|name| files.path(name));
+        // As JSON, tests can read the Leases straight from etcd.
+        let line = format!(
+            "--etcd-servers=http://{} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port} \
+             --endpoint-reconciler-type=none --tls-cert-file={certificate} --tls-private-key-file={key} --client-ca-file={authority} \
+             --token-auth-file={users} --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 \
+             --service-account-issuer=https://127.0.0.1:{port} --service-account-key-file={certificate} \
+             --service-account-signing-key-file={key} --storage-media-type=application/json",
+            etcd.addresses.join(",http://")
+        );
+        let server = Daemon::start(program("kube-apiserver"), words(&line), files.path("server.log").into()).await;
+        let kubernetes = Kubernetes { server, address: format!("127.0.0.1:{port}"), files, etcd };
+        kubernetes.ready().await;
+        kubernetes
+    }
+
+    pub async fn ready(&self) {
+        let has_namespace = || async { self.request("GET", "/api/v1/namespaces/default", None).await.is_some() };
+        self.server
+            .until(|| async { self.request("GET", "/readyz", None).await.is_some() && has_namespace().await })
+            .await;
+    }
+
+    pub async fn restart(&self) {
+        self.server.relaunch().await;
+        self.ready().await;
+    }
+
+    /// The URL for `app`, by way of some address.
+    pub fn url_at(&self, namespace: &str, address: &str) -> String {
+        let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
+        format!("kubernetes://{namespace}?server=https://{address}&token_file={token}&cacert={authority}")
+    }
+
+    pub fn url(&self, namespace: &str) -> String {
+        self.url_at(namespace, &self.address)
+    }
+
+    /// Creates a namespace in which `app`, the service account `app` and the certificate `client` may lock.
+    pub async fn create_namespace(&self, name: &str) {
+        let (named, rbac) =
+            (json!({ "name": "distlock" }), format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{name}"));
+        self.create("/api/v1/namespaces", json!({ "metadata": { "name": name } })).await;
+        let rule = json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": VERBS });
+        self.create(&format!("{rbac}/roles"), json!({ "metadata": named, "rules": [rule] })).await;
+        let account = json!({ "kind": "ServiceAccount", "name": "app", "namespace": name });
+        let subjects = json!([{ "kind": "User", "name": "app" }, { "kind": "User", "name": "client" }, account]);
+        let binding =
+            json!({ "metadata": named, "roleRef": { "kind": "Role", "name": "distlock" }, "subjects": subjects });
+        self.create(&format!("{rbac}/rolebindings"), binding).await;
+        let asked = json!({ "namespace": name, "verb": "get", "group": "coordination.k8s.io", "resource": "leases" });
+        let review = json!({ "spec": { "user": "app", "resourceAttributes": asked } });
+        let reviewed = || self.create("/apis/authorization.k8s.io/v1/subjectaccessreviews", review.clone());
+        self.server.until(|| async { reviewed().await["status"]["allowed"] == true }).await;
+    }
+
+    pub async fn create(&self, path: &str, object: Value) -> Value {
+        self.request("POST", path, Some(object))
+            .await
+            .unwrap_or_else(|| panic!("{path} is refused:\n{}", self.server.log()))
+    }
+
+    /// Sends a request as the administrator. Returns `None` if it fails.
+    pub async fn request(&self, method: &str, path: &str, body: Option<Value>) -> Option<Value> {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--silent",
+            "--fail",
+            "--max-time",
+            "60",
+            "--noproxy",
+            "*",
+            "--cacert",
+            &self.files.path("ca.pem"),
+            "-X",
+            method,
+        ]);
+        curl.args(["--oauth2-bearer", ADMIN_TOKEN, &format!("https://{}{path}", self.address)]);
+        curl.args(body.into_iter().flat_map(|body| ["--json".to_owned(), body.to_string()]));
+        let output = tokio::task::spawn_blocking(move || curl.output().unwrap()).await.unwrap();
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap_or_default())
+    }
+
+    /// The Leases of a namespace, as etcd has them.
+    pub async fn leases(&self, namespace: &str) -> Vec<Value> {
+        let leases = self.etcd.list(&format!("/registry/leases/{namespace}/")).await;
+        leases.iter().map(|(_, lease)| serde_json::from_slice(lease).unwrap()).collect()
+    }
+}
+
+/// The path of a namespace's Leases in the API.
+pub fn leases_path(namespace: &str) -> String {
+    format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases")
+}

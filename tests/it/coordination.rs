@@ -1,0 +1,156 @@
+//! etcd, ZooKeeper and Kubernetes: what only these stores have.
+
+mod etcd;
+mod kubernetes;
+mod zookeeper;
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use distlock::{LockError, LockManager, LockManagerBuilder};
+use harness::eventually::{eventually, soon};
+use harness::proxy::Proxy;
+use harness::quorum::Quorum;
+use harness::server::free_port;
+use harness::tied;
+use tokio::sync::mpsc;
+
+use crate::calls::{FOR_EVER, SHORT, hold, release};
+use crate::events::SECRET;
+use crate::fixture::{LONG, TIMEOUT};
+
+/// The ttl is the default, which a default ZooKeeper allows.
+fn builder(url: impl Into<String>) -> LockManagerBuilder {
+    LockManager::builder().url(url).connect_timeout(LONG).command_timeout(LONG)
+}
+
+async fn connect(url: impl Into<String>) -> LockManager {
+    builder(url).build().await.unwrap()
+}
+
+async fn is_refused(builder: LockManagerBuilder, reason: &str) {
+    let error = builder.build().await.unwrap_err();
+    assert!(!format!("{error} {error:?}").contains(SECRET), "{error:?}");
+    assert!(error.to_string().contains(reason), "{error}");
+}
+
+async fn holder(locks: &LockManager, key: &str) -> String {
+    match locks.lock(key).acquire().await {
+        Err(LockError::Busy { holder, .. }) => holder,
+        other => panic!("not busy, but {other:?}"),
+    }
+}
+
+async fn token(locks: &LockManager) -> u64 {
+    let guard = hold(locks.lock("fenced").wait(LONG).fencing_token(true)).await;
+    guard.lease().fencing_token().unwrap().get()
+}
+
+async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, LockError> {
+    locks.lock(key).wait(LONG).idempotent(FOR_EVER).run(async { Ok(receipt) }).await
+}
+
+/// The tokens of Redis and PostgreSQL are the time in microseconds. They may have been in use since this store's last token.
+async fn tokens_are_above_the_time(locks: &LockManager) {
+    let mut last = 0;
+    for _ in 0..2 {
+        let now = || u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros()).unwrap();
+        // ZooKeeper's tokens jump by 19 hours with an election, and there is none here.
+        eventually("the time to pass the last token", async || now() > last + 1_000).await;
+        let before = now();
+        last = token(locks).await;
+        assert!(last > before, "{last} at {before}");
+    }
+}
+
+/// The holder can't remove its own node, and the server doesn't within the test.
+async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn(&str) -> String) {
+    let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
+    let (silent, other) = (connect(url_at(&proxy.address())).await, connect(url_at(address)).await);
+    let (begin, guard) = (Instant::now(), hold(silent.lock("silent").ttl(SHORT)).await);
+    proxy.blackhole();
+    // The holder's ttl counts, and not the caller's.
+    drop(hold(other.lock("silent").ttl(SHORT / 2).wait(LONG)).await);
+    assert!(begin.elapsed() > SHORT && !guard.lease().is_held());
+}
+
+/// Each member in turn is the leader or the one that the client uses.
+async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
+    let locks =
+        builder(url).connect_timeout(5 * TIMEOUT).command_timeout(2 * TIMEOUT).owner("survivor").build().await.unwrap();
+    let (guard, mut last) = (hold(locks.lock("held").ttl(5 * LONG).wait(LONG)).await, token(&locks).await);
+    pay(&locks, "paid", "first".to_owned()).await.unwrap();
+    for member in &quorum.members {
+        member.kill();
+        let next = token(&locks).await;
+        assert!(next > std::mem::replace(&mut last, next));
+        assert_eq!(pay(&locks, "paid", "second".to_owned()).await.unwrap(), "first");
+        member.relaunch().await;
+        quorum.ready().await;
+    }
+    let is_held = async || matches!(locks.lock("held").acquire().await, Err(LockError::Busy { holder, .. }) if holder == "survivor");
+    eventually("the lock to be seen", is_held).await;
+    assert!(guard.lease().is_held());
+}
+
+/// Another client of the store, as a process.
+struct Peer {
+    process: Child,
+    lines: mpsc::UnboundedReceiver<String>,
+}
+
+impl Peer {
+    async fn start(mut command: Command) -> Peer {
+        let ((output, input), (sender, lines)) = (std::io::pipe().unwrap(), mpsc::unbounded_channel());
+        command.stdin(Stdio::piped()).stdout(input.try_clone().unwrap()).stderr(input);
+        std::thread::spawn(move || {
+            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Peer { process: tied::spawn(command).await, lines }
+    }
+
+    async fn until_it_prints(&mut self, text: &str) {
+        let mut seen = Vec::new();
+        while !seen.last().is_some_and(|line: &String| line.contains(text)) {
+            seen.push(
+                soon(text, self.lines.recv())
+                    .await
+                    .unwrap_or_else(|| panic!("it has ended without `{text}`: {seen:#?}")),
+            );
+        }
+    }
+
+    fn has_printed(&mut self, text: &str) -> bool {
+        std::iter::from_fn(|| self.lines.try_recv().ok()).any(|line| line.contains(text))
+    }
+
+    fn press_enter(&mut self) {
+        writeln!(self.process.stdin.as_mut().unwrap()).unwrap();
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        tied::end(&mut self.process);
+    }
+}
+
+/// `peer` asks for the key `job`, prints `acquired` when it holds it, and releases it after a line of input.
+async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl AsyncFn() -> usize) {
+    let guard = hold(locks.lock("job")).await;
+    let mut peer = Peer::start(peer).await;
+    eventually("the peer to queue", async || callers().await == 2).await;
+    // The peer has decided by then.
+    tokio::time::sleep(TIMEOUT).await;
+    assert!(!peer.has_printed("acquired"));
+    release(guard).await;
+    peer.until_it_prints("acquired").await;
+    assert!(holder(locks, "job").await.starts_with("another client"));
+    assert!(locks.lock("job").mode(distlock::Mode::Read).acquire().await.unwrap_err().is_busy());
+    let waiter = tokio::spawn(hold(locks.lock("job").wait(LONG)));
+    eventually("our caller to queue", async || callers().await == 2).await;
+    assert!(!waiter.is_finished());
+    peer.press_enter();
+    release(waiter.await.unwrap()).await;
+}

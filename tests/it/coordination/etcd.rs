@@ -1,0 +1,202 @@
+use std::future::ready;
+
+use distlock::{Credentials, LostReason};
+use futures_util::future::join_all;
+use harness::certificates::Certificates;
+use harness::etcd::{Etcd, Options};
+use serde_json::json;
+
+use super::*;
+
+async fn single() -> (Etcd, LockManager) {
+    let etcd = Options::single("").start().await;
+    let locks = connect(etcd.url()).await;
+    (etcd, locks)
+}
+
+async fn run(etcd: &Etcd, line: &str) {
+    let mut command = etcd.etcdctl(line);
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+async fn revision(etcd: &Etcd) -> u64 {
+    etcd.post("maintenance/status", &json!({})).await["header"]["revision"].as_str().unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn etcdctl_lock_is_excluded() {
+    let (etcd, locks) = single().await;
+    let mut peer = etcd.etcdctl("lock --ttl 600 lock:job -- sh -c");
+    // `etcdctl` gives its command no input.
+    peer.arg("echo acquired; read line < /proc/$PPID/fd/0");
+    excludes_both_ways(&locks, peer, async || etcd.list("lock:job/").await.len()).await;
+}
+
+#[tokio::test]
+async fn nested_names_are_separate_locks() {
+    let (_etcd, locks) = single().await;
+    let _guards = (hold(locks.lock("a/b")).await, hold(locks.lock("a")).await, hold(locks.lock("a%2Fb")).await);
+    release(hold(locks.lock("%tokens").fencing_token(true)).await).await;
+}
+
+#[tokio::test]
+async fn tokens_and_silent_holders() {
+    let (etcd, locks) = single().await;
+    tokens_are_above_the_time(&locks).await;
+    a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| format!("etcd://{address}")).await;
+}
+
+#[tokio::test]
+async fn a_failover_loses_nothing() {
+    let etcd = Options::default().start().await;
+    locks_survive_each_member(&etcd, &etcd.url()).await;
+}
+
+#[tokio::test]
+async fn a_frozen_member_is_passed_over() {
+    let etcd = Options::single("").start().await;
+    let silent = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
+    silent.blackhole();
+    // Each lock manager begins at a random member.
+    for _ in 0..8 {
+        release(hold(connect(format!("etcd://{},{}", silent.address(), etcd.addresses[0])).await.lock("k")).await)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn a_compaction_hides_no_release() {
+    let (etcd, locks) = single().await;
+    let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
+    let (guard, other) = (hold(locks.lock("k")).await, connect(format!("etcd://{}", proxy.address())).await);
+    let waiter = tokio::spawn(hold(other.lock("k").wait(LONG)));
+    eventually("the waiter", async || etcd.list("lock:k/").await.len() == 2).await;
+    proxy.refuse().await;
+    release(guard).await;
+    etcd.put("later", "").await;
+    run(&etcd, &format!("compact {}", revision(&etcd).await)).await;
+    proxy.accept().await;
+    release(waiter.await.unwrap()).await;
+    assert_eq!(etcd.list("lock:k/").await, []);
+}
+
+#[tokio::test]
+async fn concurrent_calls_share_transactions_and_leases() {
+    let (etcd, locks) = single().await;
+    let before = revision(&etcd).await;
+    let keys: Vec<_> = (0..256).map(|number| format!("{number:-<1024}")).collect();
+    let _guard = hold(locks.lock_all(keys)).await;
+    let winners = join_all((0..50).map(|_| locks.lock("one").acquire())).await;
+    assert_eq!(winners.iter().flatten().count(), 1);
+    assert!(revision(&etcd).await - before < 128);
+    assert!(etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap().len() < 20);
+}
+
+#[tokio::test]
+async fn a_revoked_lease_ends_only_its_locks() {
+    let (etcd, locks) = single().await;
+    let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;
+    for lease in etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap() {
+        etcd.post("lease/revoke", lease).await;
+    }
+    release(hold(locks.lock("next").ttl(FOR_EVER)).await).await;
+    assert!(matches!(guard.release().await, Err(LockError::Lost { reason: LostReason::Gone, .. })));
+}
+
+#[tokio::test]
+async fn the_longest_result_is_saved() {
+    let (_etcd, locks) = single().await;
+    let receipt = "r".repeat((1 << 20) - 2);
+    join_all(["a", "b", "c"].map(|key| pay(&locks, key, receipt.clone()))).await;
+    for key in ["a", "b", "c"] {
+        assert!(pay(&locks, key, String::new()).await.unwrap() == receipt);
+    }
+}
+
+/// A restart starts each lease again, so only the count of hours ends this result.
+#[tokio::test]
+async fn a_long_result_is_revoked_after_its_hours() {
+    let (etcd, locks) = single().await;
+    eventually("the first hour", async || etcd.list("lock:%hour").await.len() == 2).await;
+    locks.lock("k").idempotent(Duration::from_secs(7_200)).run(async { Ok::<_, LockError>(1) }).await.unwrap();
+    for hour in 1..=4 {
+        assert_eq!(etcd.list("lock:%results/").await.len(), 1, "in hour {hour}");
+        etcd.delete("lock:%hour").await;
+        let _starting = connect(etcd.url()).await;
+        eventually("the next hour", async || etcd.list("lock:%hour").await.len() == 2).await;
+        if hour == 4 {
+            eventually("the revocation", async || etcd.list("lock:%results/").await.is_empty()).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_full_quota_names_compaction_and_allows_releases() {
+    let etcd = Options::single("--quota-backend-bytes 300000").start().await;
+    let locks = connect(etcd.url()).await;
+    let guard = hold(locks.lock("held").ttl(FOR_EVER)).await;
+    etcd.etcdctl("put filler").arg("x".repeat(100_000)).output().unwrap();
+    eventually("the alarm", async || {
+        etcd.etcdctl("put filler").arg("x".repeat(100_000)).output().unwrap();
+        locks.ping().await.is_err()
+    })
+    .await;
+    let (refused, released) = tokio::join!(locks.lock("k").wait(LONG).acquire(), guard.release());
+    let error = refused.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("--auto-compaction-retention"), "{error}");
+    released.unwrap();
+}
+
+#[tokio::test]
+async fn logins_expire_and_rotate() {
+    let (etcd, anonymous) = single().await;
+    for line in ["user add root:root", "user add app:first", "role add locks", "user grant-role app locks"] {
+        run(&etcd, line).await;
+    }
+    run(&etcd, "role grant-permission locks --prefix readwrite lock:").await;
+    run(&etcd, "auth enable").await;
+    let url = |login: &str| format!("etcd://{login}@{}", etcd.addresses[0]);
+    assert!(anonymous.ping().await.unwrap_err().to_string().contains("a user and a password"));
+    is_refused(builder(url(&format!("app:{SECRET}"))), "authentication failed").await;
+    is_refused(builder(url("app:first")).prefix("other:"), "`readwrite` on the prefix").await;
+
+    let (password, current) = tokio::sync::watch::channel("first");
+    let locks = builder(url("app"))
+        .credentials(move || ready(Ok(Credentials::password(*current.borrow()))))
+        .build()
+        .await
+        .unwrap();
+    let guard = hold(locks.lock("k").fencing_token(true)).await;
+    password.send_replace("second");
+    // This also ends the user's tokens.
+    for line in ["user delete app", "user add app:second", "user grant-role app locks"] {
+        run(&etcd, &format!("--user root:root {line}")).await;
+    }
+    let waiter = tokio::spawn(async move {
+        locks.lock("k").wait(LONG).idempotent(2 * 3_600 * TIMEOUT).run(async { Ok::<_, LockError>(1) }).await
+    });
+    release(guard).await;
+    waiter.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn tls_verifies_both_sides() {
+    let (files, port) = (Certificates::new(), free_port());
+    let [authority, certificate, key, client, client_key, stranger] =
+        ["ca.pem", "cert.pem", "key.pem", "client.pem", "client.key", "stranger.pem"].map(|name| files.path(name));
+    let flags = format!(
+        "--listen-client-urls {{client}},https://127.0.0.1:{port} --cert-file {certificate} --key-file {key} --trusted-ca-file {authority} --client-cert-auth"
+    );
+    let _etcd = Options::single(&flags).start().await;
+    let url = |parameters: &str| format!("etcds://127.0.0.1:{port}?{parameters}");
+    let locks = connect(url(&format!("cacert={authority}&cert={client}&key={client_key}"))).await;
+    release(hold(locks.lock("k")).await).await;
+    let with_pem = builder(url(""))
+        .root_certificates(files.pem("ca.pem"))
+        .client_certificate(files.pem("client.pem"), files.pem("client.key"));
+    with_pem.build().await.unwrap();
+    is_refused(builder(url(&format!("cacert={stranger}"))), "certificate").await;
+    is_refused(builder(url(&format!("cacert={authority}"))), "client certificate").await;
+    is_refused(builder(format!("etcd://127.0.0.1:{port}")), "expects TLS").await;
+}

@@ -1,0 +1,181 @@
+use std::future::pending;
+
+use distlock::LostReason;
+use harness::certificates::Certificates;
+use harness::daemon::words;
+use harness::proxy::Trip;
+use harness::zookeeper::client::{Client, Error};
+use harness::zookeeper::{JAVA, Options, ZooKeeper, class_path};
+
+use super::*;
+
+/// A server with its default sessions.
+async fn single() -> (ZooKeeper, LockManager) {
+    let server = Options::single("").start().await;
+    let locks = connect(server.url()).await;
+    (server, locks)
+}
+
+async fn nodes(server: &ZooKeeper, key: &str) -> usize {
+    server.list(&format!("/distlock/{key}")).await.iter().filter(|(path, ..)| path.contains("-lock-")).count()
+}
+
+#[tokio::test]
+async fn curators_mutex_is_excluded() {
+    let (server, locks) = single().await;
+    let mut peer = tied::tied("java");
+    let jars = class_path(&["curator-client", "curator-framework", "curator-recipes", "guava"]);
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/it/coordination/Curator.java");
+    peer.args(words(JAVA)).args(["-cp", &jars, source, &server.addresses[0], "/distlock/job"]);
+    excludes_both_ways(&locks, peer, async || nodes(&server, "job").await).await;
+}
+
+#[tokio::test]
+async fn tokens_and_silent_holders() {
+    let server = Options::single("maxSessionTimeout=600000").start().await;
+    tokens_are_above_the_time(&connect(server.url()).await).await;
+    a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {
+        format!("zookeeper://{address}?session_timeout=600")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_failover_loses_nothing() {
+    let ensemble = Options { config: "maxSessionTimeout=600000".to_owned(), ..Options::default() }.start().await;
+    locks_survive_each_member(&ensemble, &format!("{}?session_timeout=600", ensemble.url())).await;
+}
+
+#[tokio::test]
+async fn limits_are_errors_that_name_their_fix() {
+    let (server, locks) = single().await;
+    let error = locks.lock("k").ttl(36 * TIMEOUT).acquire().await.unwrap_err();
+    assert!(
+        matches!(&error, LockError::InvalidOption { option: "ttl", reason, .. } if reason.contains("session_timeout")),
+        "{error}"
+    );
+    let asks_for_more = connect(format!("{}?session_timeout=100", server.url())).await;
+    let error = asks_for_more.lock("k").ttl(LONG).wait(LONG).acquire().await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("maxSessionTimeout"), "{error}");
+
+    let longest = "r".repeat((512 << 10) - 2);
+    pay(&locks, "fits", longest.clone()).await.unwrap();
+    assert!(pay(&locks, "fits", String::new()).await.unwrap() == longest);
+    pay(&locks, "too long", longest + "r").await.unwrap();
+    assert!(matches!(pay(&locks, "too long", String::new()).await, Err(LockError::UnreadableResult { .. })));
+
+    for key in ["..", ".", "a/b", "a", "\u{1f512}", "\0", "%results", "zookeeper"] {
+        assert_eq!(pay(&locks, key, key.to_owned()).await.unwrap(), key);
+        drop(hold(locks.lock(key)).await);
+    }
+}
+
+#[tokio::test]
+async fn a_session_stays_within_one_packet() {
+    let (server, locks) = single().await;
+    let call = |call: usize| locks.lock_all((0..256).map(move |key| format!("{call:03}{key:-<197}"))).acquire();
+    let mut guards = Vec::new();
+    let error = loop {
+        match call(guards.len()).await {
+            Ok(guard) => guards.push(guard),
+            Err(error) => break error,
+        }
+    };
+    assert!(guards.len() == 7 && error.to_string().contains("one ZooKeeper session"), "{}: {error}", guards.len());
+    release(guards.pop().unwrap()).await;
+    drop(call(99).await.unwrap());
+    drop(server);
+}
+
+#[tokio::test]
+async fn a_lost_answer_leaves_no_second_node() {
+    let (server, _) = single().await;
+    let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
+    let locks = connect(format!("zookeeper://{}", proxy.address())).await;
+    proxy.arm("-lock-", 0, Trip::LoseReply(TIMEOUT));
+    let guard = hold(locks.lock("retried").retry(100)).await;
+    assert_eq!(nodes(&server, "retried").await, 1);
+    release(guard).await;
+    proxy.arm("-lock-", 0, Trip::LoseReply(TIMEOUT));
+    assert!(locks.lock("given-up").acquire().await.unwrap_err().is_transient());
+    locks.shutdown(LONG).await;
+    eventually("the release", async || nodes(&server, "given-up").await == 0).await;
+}
+
+/// The ttl outlasts the test, and there is no renewal that would notice.
+#[tokio::test]
+async fn the_end_of_a_session_stops_its_functions() {
+    let server = Options::single("maxSessionTimeout=900000").start().await;
+    let locks = connect(format!("{}?session_timeout=900", server.url())).await;
+    let call = |key| locks.lock(key).ttl(FOR_EVER).run(pending::<Result<(), LockError>>());
+    let calls = [tokio::spawn(call("a")), tokio::spawn(call("b"))];
+    eventually("both locks", async || nodes(&server, "a").await + nodes(&server, "b").await == 2).await;
+    // A server without its data knows no session. It refuses clients that have seen later writes.
+    server.members[0].kill();
+    std::fs::remove_dir_all(server.folder.path().join("m0/version-2")).unwrap();
+    server.restart().await;
+    for call in calls {
+        assert!(matches!(soon("the loss", call).await.unwrap(), Err(LockError::Lost { reason: LostReason::Gone, .. })));
+    }
+    release(hold(locks.lock("a").wait(LONG)).await).await;
+}
+
+#[tokio::test]
+async fn expired_results_are_deleted() {
+    let (server, locks) = single().await;
+    let save = |key: usize, keep| locks.lock(key.to_string()).idempotent(keep).run(async { Ok::<_, LockError>(1) });
+    let saves = (0..1_000).map(|key| save(key, if key % 2 == 0 { TIMEOUT } else { FOR_EVER }));
+    futures_util::future::try_join_all(saves).await.unwrap();
+    let count = async |keep: &str| {
+        server.list("/distlock/%results").await.iter().filter(|(_, data, _)| data.starts_with(keep.as_bytes())).count()
+    };
+    // Each lock manager begins with a random folder.
+    let mut managers = Vec::new();
+    while count("1000\n").await > 490 {
+        assert!(managers.len() < 300, "nothing is deleted");
+        managers.push(connect(server.url()).await);
+    }
+    assert_eq!(count("600000\n").await, 500);
+}
+
+#[tokio::test]
+async fn a_login_protects_the_nodes() {
+    let folder = tempfile::tempdir().unwrap();
+    let jaas = folder.path().join("jaas.conf");
+    std::fs::write(
+        &jaas,
+        "Server { org.apache.zookeeper.server.auth.DigestLoginModule required user_app=\"right\"; };",
+    )
+    .unwrap();
+    let options = Options::single("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider");
+    let server =
+        Options { flags: format!("-Djava.security.auth.login.config={}", jaas.display()), ..options }.start().await;
+    for (auth, wrong_password) in [("digest", "not authorized"), ("sasl", "authentication failed")] {
+        let url = |password| format!("zookeeper://app:{password}@{}/shop/{auth}?auth={auth}", server.addresses[0]);
+        let locks = connect(url("right")).await;
+        pay(&locks, "k", String::new()).await.unwrap();
+        let _guard = hold(locks.lock("k").fencing_token(true)).await;
+        let stranger: Client = server.client().await;
+        assert_eq!(stranger.list_children(&format!("/shop/{auth}/k")).await, Err(Error::NoAuth));
+        is_refused(builder(url(SECRET)), wrong_password).await;
+    }
+}
+
+#[tokio::test]
+async fn tls_verifies_both_sides() {
+    let (files, port) = (Certificates::new(), free_port());
+    std::fs::write(files.path("server.pem"), [files.pem("key.pem"), files.pem("cert.pem")].concat()).unwrap();
+    let [authority, own, client, key, stranger] =
+        ["ca.pem", "server.pem", "client.pem", "client.key", "stranger.pem"].map(|name| files.path(name));
+    let config = format!(
+        "secureClientPort={port}\nsecureClientPortAddress=127.0.0.1\nserverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory\n\
+         ssl.keyStore.location={own}\nssl.trustStore.location={authority}\nssl.hostnameVerification=false"
+    );
+    let _server = Options::single(&config).start().await;
+    let url = |parameters: String| builder(format!("zookeepers://127.0.0.1:{port}?{parameters}"));
+    let locks = url(format!("cacert={authority}&cert={client}&key={key}")).build().await.unwrap();
+    release(hold(locks.lock("k")).await).await;
+    for wrong in [format!("cacert={stranger}&cert={client}&key={key}"), format!("cacert={authority}")] {
+        is_refused(url(wrong), "certificate").await;
+    }
+}
