@@ -220,7 +220,7 @@ async fn settle(store: &Arc<dyn Store>, locks: &[Lock<'_>]) {
     for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
         let is_settled = AtomicBool::new(true);
         let answer = |_, answer| {
-            _ = is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed)
+            is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed);
         };
         store.release(locks, &answer).await;
         if is_settled.into_inner() {
