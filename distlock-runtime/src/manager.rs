@@ -29,7 +29,7 @@ pub(crate) use crate::stores::postgres::explain;
 #[cfg(feature = "postgres")]
 pub use crate::stores::postgres::migration;
 
-/// Connects to Redis or PostgreSQL, and acquires, renews and releases locks. Create one when your program starts, and
+/// Connects to a store, and acquires, renews and releases locks. Create one when your program starts, and
 /// [`install`](Self::install) it.
 ///
 /// Clones are cheap and share everything. A forked child process needs a lock manager of its own.
@@ -51,7 +51,7 @@ pub struct LockManager {
 }
 
 impl LockManager {
-    /// Connects to the Redis or PostgreSQL that `url` names, with the default options. [`LockManagerBuilder::url`] lists the forms of
+    /// Connects to the store that `url` names, with the default options. [`LockManagerBuilder::url`] lists the forms of
     /// a URL.
     ///
     /// # Errors

@@ -55,7 +55,7 @@ impl LockManagerBuilder {
         }
     }
 
-    /// Sets which Redis or PostgreSQL keeps the locks.
+    /// Sets which store keeps the locks.
     ///
     /// | URL | Locks are in |
     /// |---|---|
@@ -65,9 +65,12 @@ impl LockManagerBuilder {
     /// | `redis-cluster://[user:password@]host[:port],..` | a cluster; the hosts are some of its nodes |
     /// | `redlock://[user:password@]host[:port],..[/db]` | several independent servers: see [`redlock`](Self::redlock) |
     /// | `postgres://[user:password@]host[:port][/database]` | a PostgreSQL: see below |
+    /// | `etcd://[user:password@]host[:port],..` | an etcd cluster. Cargo feature `etcd` |
+    /// | `zookeeper://[user:password@]host[:port],..[/root]` | a ZooKeeper ensemble. Cargo feature `zookeeper` |
+    /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
     /// | `memory://` | this process, for tests |
     ///
-    /// The default port is 6379, and 26379 for sentinels. `docs/reference/urls.md` has all parameters and variables. If your
+    /// Redis's default port is 6379, and 26379 for sentinels. `docs/reference/urls.md` has all parameters and variables. If your
     /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
     /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis doesn't speak RESP3.
     ///

@@ -94,6 +94,28 @@ async fn concurrent_calls_share_transactions_and_leases() {
 }
 
 #[tokio::test]
+async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
+    let (etcd, locks) = single().await;
+    etcd.put("lock:%tokens", "damaged").await;
+    let error = locks.lock("k").fencing_token(true).wait(FOR_EVER).acquire().await.unwrap_err();
+    assert!(!error.is_transient() && error.to_string().contains("restore or delete it"), "{error}");
+    assert_eq!(etcd.list("lock:k/").await, []);
+}
+
+#[tokio::test]
+async fn watches_leave_streams_for_transactions() {
+    let etcd = Options::single("--max-concurrent-streams 8").start().await;
+    let locks = connect(etcd.url()).await;
+    let keys = || (0..20).map(|key| key.to_string());
+    let guard = hold(locks.lock_all(keys())).await;
+    let waiters: Vec<_> = keys().map(|key| tokio::spawn(hold(locks.lock(key).wait(LONG)))).collect();
+    let nodes = async || etcd.list("lock:").await.iter().filter(|(name, _)| name.contains("/distlock.")).count();
+    eventually("the waiters", async || nodes().await == 40).await;
+    release(guard).await;
+    assert!(join_all(waiters).await.iter().all(Result::is_ok));
+}
+
+#[tokio::test]
 async fn a_revoked_lease_ends_only_its_locks() {
     let (etcd, locks) = single().await;
     let guard = hold(locks.lock("k").ttl(FOR_EVER)).await;

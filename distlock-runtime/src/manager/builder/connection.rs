@@ -10,8 +10,8 @@ use crate::stores::{Credentials, CredentialsProvider, ServerCheck};
 use crate::{LockError, LockManager};
 
 impl LockManagerBuilder {
-    /// Sets how the keys in Redis begin. Default: `lock:`. The lock `order:42` then is the key `lock:{order:42}`. Services that share a Redis
-    /// need different prefixes, or they share their locks. Braces aren't allowed.
+    /// Sets how the keys in Redis or etcd begin. Default: `lock:`. In Redis, the lock `order:42` then is the key `lock:{order:42}`, and braces
+    /// aren't allowed. Services that share a server need different prefixes, or they share their locks.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.prefix = prefix.into();
         self

@@ -34,12 +34,19 @@ impl<S: Service> CoordinatedStore<S> {
                 }
                 Ok(Outcome::Done(result)) => others.insert(0, Ok(Acquired::Done(result))),
                 Ok(Outcome::Refused { refusal, .. }) => {
-                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })))
+                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })));
                 }
                 Err(error) => others.push(Err(error.at(index))),
             }
         }
-        let Some(answer) = others.into_iter().next() else { return self.granted(locks.first(), contended).await };
+        let answer = match others.into_iter().next() {
+            Some(answer) => answer,
+            None => match self.granted(locks.first(), contended).await {
+                // A node that stayed would hide the error, and keep others out while the call retries.
+                Err(error) if !error.is_transient() => Err(error),
+                answer => return answer,
+            },
+        };
         let has_reservation =
             |lock| self.ledger.get(lock).and_then(|record| record.node).is_some_and(|node| node.entry.waits());
         let reserves = matches!(answer, Ok(Acquired::Refused(_))) && locks.iter().any(has_reservation);

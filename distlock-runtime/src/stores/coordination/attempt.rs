@@ -73,7 +73,7 @@ impl<S: Service> CoordinatedStore<S> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
         let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
         let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
-        self.ledger.change(lock, |record| (record.node, record.is_granted) = (own.cloned(), false));
+        self.ledger.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
             return self.leave(lock, own, Outcome::Done(result)).await;
         }

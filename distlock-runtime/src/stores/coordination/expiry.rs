@@ -16,6 +16,9 @@ const UNKNOWN: Duration = Duration::from_secs(10);
 /// For how long after its ttl a node is remembered, for callers that ask rarely.
 const MEMORY: Duration = Duration::from_secs(60);
 
+/// The nodes of further keys are left to the server.
+const MOST_KEYS: usize = 50_000;
+
 #[derive(Default)]
 pub(super) struct Observations(Mutex<HashMap<String, Observed>>);
 
@@ -49,7 +52,9 @@ impl Observations {
             remaining.push(sighting.remaining(node, now));
             observed.nodes.insert(id, sighting);
         }
-        by_key.insert(key.to_owned(), observed);
+        if by_key.len() < MOST_KEYS {
+            by_key.insert(key.to_owned(), observed);
+        }
         remaining
     }
 

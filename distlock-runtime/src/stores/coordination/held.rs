@@ -19,18 +19,17 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute.
     pub(super) async fn rewrite(&self, lock: &Lock<'_>) -> Reply<Option<Node>> {
-        let (mut known, entry) =
-            (self.ledger.get(lock).and_then(|record| record.granted().cloned()), Entry::holding(lock));
-        if known.is_none() {
-            return Ok(None);
-        }
+        let Some(granted) = self.ledger.get(lock).and_then(|record| record.granted().cloned()) else { return Ok(None) };
+        let renewed = self.rewrite_node(lock, granted.clone()).await?;
+        self.ledger.change(lock, |record| record.renewed(&granted, renewed.clone()));
+        Ok(renewed)
+    }
+
+    async fn rewrite_node(&self, lock: &Lock<'_>, node: Node) -> Reply<Option<Node>> {
+        let (mut known, entry) = (Some(node), Entry::holding(lock));
         for _ in 0..ROUNDS {
-            let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else {
-                self.ledger.change(lock, Record::has_no_node);
-                return Ok(None);
-            };
+            let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else { return Ok(None) };
             if let Some(node) = self.service.update(lock, &node, &entry).await? {
-                self.ledger.change(lock, |record| record.wrote(node.clone()));
                 return Ok(Some(node));
             }
             // An earlier write may have had no answer.
@@ -52,6 +51,7 @@ impl<S: Service> CoordinatedStore<S> {
         let settled = record.doubt.is_none_or(|since| self.service.is_settled(since));
         self.ledger.remove_if(lock, |record| {
             record.has_no_node();
+            record.needed = record.needed.min(Time::now().saturating_add(lock.ttl));
             settled
         });
         Ok(Released { held: held || self.is_saved(lock).await?, settled })
@@ -98,7 +98,7 @@ impl<S: Service> CoordinatedStore<S> {
         self.service.read(&Lock { idempotent: true, ..*lock }).await.map(|view| view.result)
     }
 
-    /// Saves a result whose lock has ended, by taking the lock once more. Waiters give way, or they would repeat the work.
+    /// Saves a result whose lock has ended, by taking and releasing the lock once more. Waiters give way, or they would repeat the work.
     async fn save_late(&self, lock: &Lock<'_>) -> Reply<bool> {
         let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, save: None, ..*lock };
         let view = self.service.read(plain).await?;

@@ -129,6 +129,10 @@ impl Http2 {
         request.header("user-agent", concat!("distlock/", env!("CARGO_PKG_VERSION")))
     }
 
+    pub(crate) fn max_streams(&self) -> usize {
+        self.sender.current_max_send_streams()
+    }
+
     /// Whether the server has sent a GOAWAY, as it does to balance its load, or before it stops.
     pub(crate) fn is_going_away(&self) -> bool {
         matches!(self.sender.clone().ready().now_or_never(), Some(Err(_)))

@@ -48,6 +48,21 @@ impl Record {
         (self.node, self.written) = (Some(node), Time::now());
     }
 
+    /// Notes the node that a read has found. Another one than before wasn't granted.
+    pub(super) fn found(&mut self, node: Option<&Node>) {
+        self.is_granted &= self.node.as_ref().zip(node).is_some_and(|(known, found)| known.is_same(found));
+        self.node = node.cloned();
+    }
+
+    /// Notes what a renewal has made of a node, unless a new attempt has replaced that meanwhile.
+    pub(super) fn renewed(&mut self, old: &Node, new: Option<Node>) {
+        match new {
+            _ if !self.node.as_ref().is_some_and(|known| known.is_same(old)) => {}
+            Some(new) => self.wrote(new),
+            None => self.has_no_node(),
+        }
+    }
+
     pub(super) fn has_no_node(&mut self) {
         (self.node, self.is_granted) = (None, false);
     }
@@ -122,4 +137,24 @@ impl Ledger {
 
 fn id(lock: &Lock<'_>) -> (String, String) {
     (lock.key.to_owned(), lock.token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::coordination::Entry;
+
+    /// A call with several keys acquires them again while the watchdog renews them.
+    #[test]
+    fn an_attempt_and_a_renewal_keep_each_others_grant() {
+        let node =
+            |created| Node::new("a".to_owned(), Entry::holding(&Lock::new("k", "t", Duration::ZERO)), created, created);
+        let mut record = Record { node: Some(node(2)), is_granted: true, ..Record::default() };
+        record.found(Some(&node(2)));
+        record.renewed(&node(1), None);
+        record.renewed(&node(1), Some(node(1)));
+        assert_eq!(record.granted().map(|node| node.created), Some(2));
+        record.found(Some(&node(3)));
+        assert!(record.granted().is_none());
+    }
 }

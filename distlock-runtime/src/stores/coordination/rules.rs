@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_refusal_names_a_holder_before_a_waiter() {
         let second = Duration::from_secs(1);
-        let lock = |owner, mode| Lock { owner, mode, ..Lock::new("k", "t", second) };
+        let lock = |owner, mode| Lock { mode, owner, ..Lock::new("k", "t", second) };
         let (anna, ben) = (Entry::holding(&lock("anna", Read)), Entry::holding(&lock("ben", Read)));
         let (cara, other) = (Entry::waiting(&lock("cara", Exclusive), second, second), Entry::foreign("etcdctl"));
         let named = |entries: &[&Entry], mode| {

@@ -13,7 +13,8 @@ use crate::store::{LONGEST_RESULT, Lock, StoreError, Unsupported};
 
 pub(crate) type Reply<T> = Result<T, StoreError>;
 
-/// A client of a coordination service. Each method gives up after the timeout of its lock, and each read is linearizable.
+/// A client of a coordination service. Each method gives up after the timeout of its lock, and a read sees every write that was confirmed before this
+/// client's last one. No grant rests on a read alone.
 pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     /// Whether a key can have several nodes.
     const HAS_QUEUE: bool;
@@ -91,7 +92,7 @@ pub(crate) struct View {
     /// In the order of their creation.
     pub(crate) nodes: Vec<Node>,
     pub(crate) result: Option<String>,
-    /// The version of what stays of a key without nodes, if there is such a thing: a parent, or a Lease without a holder.
+    /// Set if the key has an object beside its nodes: a parent znode, or a Lease. For a Lease, this is its version.
     pub(crate) shell: Option<i64>,
 }
 

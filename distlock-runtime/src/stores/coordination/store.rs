@@ -50,7 +50,8 @@ impl<S: Service> CoordinatedStore<S> {
             sleep(TICK).await;
             let is_lost = |record: &Record| record.granted().is_some_and(|node| self.service.is_orphaned(node));
             for (key, token, _) in self.ledger.select(is_lost) {
-                self.ledger.change(&Lock::new(&key, &token, Duration::ZERO), Record::has_no_node);
+                self.ledger
+                    .change(&Lock::new(&key, &token, Duration::ZERO), |record| record.is_granted &= !is_lost(record));
                 lost(&token);
             }
             let now = Time::now();

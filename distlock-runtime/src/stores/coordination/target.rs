@@ -139,7 +139,7 @@ impl Target {
         }
         match (certificate, key) {
             (Some(certificate), Some(key)) => {
-                certificates.client = Some((read("cert", certificate)?, read("key", key)?))
+                certificates.client = Some((read("cert", certificate)?, read("key", key)?));
             }
             (None, None) => {}
             _ => return Err(invalid("url", "`cert` and `key` belong together, and one of them is missing")),

@@ -1,7 +1,9 @@
 //! Which of the queued requests go into the next transaction.
 //!
 //! etcd evaluates all comparisons of a transaction before its first write, so two callers of one key would both find it free. And a release
-//! must not overtake the request that it undoes. So requests that conflict are never in flight together, and keep their order.
+//! must not overtake the request that it undoes. So requests that conflict are never in flight together.
+//!
+//! A key gets only one new node per transaction. Such requests come last, or a crowd that retries would keep the holder from renewing.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,27 +19,35 @@ const MOST_BYTES: usize = 1 << 20;
 pub(super) struct Scope {
     key: u64,
     node: Option<u64>,
+    creates: bool,
 }
 
 pub(super) struct Queued<T> {
     pub(super) scope: Scope,
-    pub(super) operations: usize,
+    pub(super) operation_count: usize,
     pub(super) bytes: usize,
     pub(super) request: T,
 }
 
+/// First the other requests, then those that create a node. Each part is FIFO.
+pub(super) struct Queue<T>([VecDeque<Queued<T>>; 2]);
+
 impl Scope {
     pub(super) fn key(key: &str) -> Scope {
-        Scope { key: hash(key), node: None }
+        Scope { key: hash(key), node: None, creates: false }
+    }
+
+    pub(super) fn new_node(key: &str) -> Scope {
+        Scope { creates: true, ..Scope::key(key) }
     }
 
     pub(super) fn node(key: &str, name: &str) -> Scope {
-        Scope { key: hash(key), node: Some(hash(name)) }
+        Scope { node: Some(hash(name)), ..Scope::key(key) }
     }
 
-    /// A read follows the requests for the whole key, and conflicts with nothing else.
+    /// A read conflicts only with requests for the whole key.
     pub(super) fn read(key: &str) -> Scope {
-        Scope { key: hash(key), node: Some(fastrand::u64(..)) }
+        Scope { node: Some(fastrand::u64(..)), ..Scope::key(key) }
     }
 }
 
@@ -55,32 +65,46 @@ struct Taken {
 
 impl Taken {
     /// Returns whether the scope was free.
-    fn take(&mut self, Scope { key, node }: Scope) -> bool {
+    fn take(&mut self, Scope { key, node, .. }: Scope) -> bool {
         let is_whole_key_taken = self.scopes.contains(&(key, None));
         let (is_new_key, is_new_scope) = (self.keys.insert(key), self.scopes.insert((key, node)));
         if node.is_none() { is_new_key } else { is_new_scope && !is_whole_key_taken }
     }
 }
 
-/// Takes the next batch from the queue. It is empty if every request conflicts with one in flight.
-pub(super) fn next_batch<T>(queue: &mut VecDeque<Queued<T>>, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
-    let (mut taken, mut batch, mut skipped) = (Taken::default(), Vec::new(), Vec::new());
-    in_flight.for_each(|scope| _ = taken.take(scope));
-    let (mut operations, mut bytes) = (0, 0);
-    while let Some(next) = queue.pop_front() {
-        if !batch.is_empty() && (operations + next.operations > MOST_OPERATIONS || bytes + next.bytes > MOST_BYTES) {
-            skipped.push(next);
-            break;
-        }
-        if taken.take(next.scope) {
-            (operations, bytes) = (operations + next.operations, bytes + next.bytes);
-            batch.push(next);
-        } else {
-            skipped.push(next);
-        }
+impl<T> Queue<T> {
+    pub(super) fn new() -> Queue<T> {
+        Queue(Default::default())
     }
-    skipped.into_iter().rev().for_each(|request| queue.push_front(request));
-    batch
+
+    pub(super) fn push(&mut self, request: Queued<T>) {
+        let [others, creations] = &mut self.0;
+        if request.scope.creates { creations } else { others }.push_back(request);
+    }
+
+    /// Takes the next batch. It is empty if every request conflicts with one in flight.
+    pub(super) fn next_batch(&mut self, in_flight: impl Iterator<Item = Scope>) -> Vec<Queued<T>> {
+        let (mut taken, mut batch, mut operations, mut bytes) = (Taken::default(), Vec::new(), 0, 0);
+        in_flight.for_each(|scope| _ = taken.take(scope));
+        for queue in &mut self.0 {
+            let (mut skipped, mut is_full) = (Vec::new(), false);
+            while !is_full && let Some(next) = queue.pop_front() {
+                let (more_operations, more_bytes) = (operations + next.operation_count, bytes + next.bytes);
+                is_full = !batch.is_empty() && (more_operations > MOST_OPERATIONS || more_bytes > MOST_BYTES);
+                if !is_full && taken.take(next.scope) {
+                    (operations, bytes) = (more_operations, more_bytes);
+                    batch.push(next);
+                } else {
+                    skipped.push(next);
+                }
+            }
+            skipped.into_iter().rev().for_each(|request| queue.push_front(request));
+            if is_full {
+                break;
+            }
+        }
+        batch
+    }
 }
 
 #[cfg(test)]
@@ -88,9 +112,11 @@ mod tests {
     use super::*;
 
     fn batches(requests: &[(Scope, usize)], in_flight: &[Scope]) -> Vec<Vec<usize>> {
-        let queued = |(request, &(scope, bytes))| Queued { scope, operations: 1, bytes, request };
-        let mut queue = requests.iter().enumerate().map(queued).collect();
-        let next = || Some(next_batch(&mut queue, in_flight.iter().copied())).filter(|batch| !batch.is_empty());
+        let mut queue = Queue::new();
+        for (request, &(scope, bytes)) in requests.iter().enumerate() {
+            queue.push(Queued { scope, operation_count: 1, bytes, request });
+        }
+        let next = || Some(queue.next_batch(in_flight.iter().copied())).filter(|batch| !batch.is_empty());
         std::iter::from_fn(next).map(|batch| batch.iter().map(|queued| queued.request).collect()).collect()
     }
 
@@ -100,6 +126,13 @@ mod tests {
         let requests = [one, two, Scope::read("a"), one, a, two, b, a].map(|scope| (scope, 0));
         assert_eq!(batches(&requests, &[]), [vec![0, 1, 2, 6], vec![3], vec![4], vec![5], vec![7]]);
         assert_eq!(batches(&requests, &[a]), [[6]]);
+    }
+
+    #[test]
+    fn a_renewal_passes_new_callers_of_its_key() {
+        let requests = [Scope::new_node("a"), Scope::new_node("a"), Scope::new_node("b"), Scope::node("a", "1")]
+            .map(|scope| (scope, 0));
+        assert_eq!(batches(&requests, &[]), [vec![3, 2], vec![0], vec![1]]);
     }
 
     #[test]

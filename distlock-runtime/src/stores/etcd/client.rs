@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
+use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::coordination::http2::{self, Http2, read_into};
@@ -37,6 +38,7 @@ pub(super) struct Member {
     http: Http2,
     name: String,
     token: Mutex<Option<String>>,
+    watches: Gauge,
 }
 
 /// Why a request has no answer to decode.
@@ -68,7 +70,7 @@ impl Client {
     ) -> Reply<A> {
         let mut connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
         if connection.client.http.is_going_away() {
-            connection.close();
+            connection.retire();
             connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
         }
         let body = frame(request);
@@ -91,6 +93,8 @@ impl Client {
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
         let connection = self.connection().await.ok()?;
         let (member, body) = (&connection.client, watches.iter().flat_map(frame).collect());
+        // A proxy may allow few streams. The waiters beyond half of them poll, so that renewals always have one.
+        let _counted = (member.watches.get() < member.http.max_streams() / 2).then(|| member.watches.count())?;
         let (response, _open) =
             member.http.send(member.request("/etcdserverpb.Watch/Watch"), body, false).await.ok()?;
         let (mut stream, mut buffer) = (response.await.ok()?.into_body(), Vec::new());
@@ -110,7 +114,7 @@ impl Client {
 async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<AtomicUsize>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
     let greet = async |http, name| {
-        let member = Member { http, name, token: Mutex::default() };
+        let member = Member { http, name, token: Mutex::default(), watches: Gauge::default() };
         member.log_in(&target).await?;
         // Only a member with a quorum answers this.
         member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;

@@ -89,7 +89,7 @@ pub(super) async fn revoke_overdue(client: &Client, layout: &Layout, time: Durat
         let lease = grant(client, HOUR, time).await?.id;
         let success =
             vec![Op::put(layout.hour().key, String::new(), lease), Op::put(layout.hours().key, String::new(), 0)];
-        let next = Txn { compare: vec![layout.hour().is_at(0)], success, failure: Vec::new() };
+        let next = Txn { compare: vec![layout.hour().has_revision(0)], success, failure: Vec::new() };
         hour += i64::from(client.call::<TxnAnswer>(TXN, &next, time).await?.succeeded);
     }
     let mut overdue: TxnAnswer = client.call(TXN, &Txn::of(vec![layout.long_leases_until(hour).get()]), time).await?;

@@ -169,7 +169,7 @@ impl Range {
         Range { key, end: String::new() }
     }
 
-    pub(super) fn is_at(self, mod_revision: i64) -> Compare {
+    pub(super) fn has_revision(self, mod_revision: i64) -> Compare {
         const MOD: i32 = 2;
         Compare { target: MOD, key: self.key, end: self.end, mod_revision: Some(mod_revision) }
     }

@@ -1,6 +1,5 @@
 //! Sends the requests of all callers in shared transactions. A lone request never waits for company.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::batches::{Queued, Scope, next_batch};
+use super::batches::{Queue, Queued, Scope};
 use super::client::{Client, NO_LEASE, TXN};
 use super::layout::Layout;
 use super::leases::Leases;
@@ -50,7 +49,7 @@ impl Request {
     ) -> (Queued<Request>, oneshot::Receiver<Reply<TxnAnswer>>) {
         let (answer, answered) = oneshot::channel();
         let (count, bytes) = (operations.len(), operations.iter().map(Message::encoded_len).sum());
-        (Queued { scope, operations: count, bytes, request: Request { operations, timeout, answer } }, answered)
+        (Queued { scope, operation_count: count, bytes, request: Request { operations, timeout, answer } }, answered)
     }
 }
 
@@ -65,12 +64,11 @@ impl Sender {
 
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
     pub(super) async fn run(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
-        let (mut queue, mut flights, mut scopes) =
-            (VecDeque::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
+        let (mut queue, mut flights, mut scopes) = (Queue::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
         for number in 0.. {
-            queue.extend(std::iter::from_fn(|| requests.try_recv().ok()));
+            std::iter::from_fn(|| requests.try_recv().ok()).for_each(|request| queue.push(request));
             let in_flight = scopes.iter().map(|(_, scope)| *scope);
-            let batch = if flights.len() < IN_FLIGHT { next_batch(&mut queue, in_flight) } else { Vec::new() };
+            let batch = if flights.len() < IN_FLIGHT { queue.next_batch(in_flight) } else { Vec::new() };
             if !batch.is_empty() {
                 scopes.extend(batch.iter().map(|queued| (number, queued.scope)));
                 flights.push(self.fly(number, batch.into_iter().map(|queued| queued.request).collect()));
@@ -79,7 +77,7 @@ impl Sender {
             let landed = async { if flights.is_empty() { std::future::pending().await } else { flights.next().await } };
             match select(pin!(landed), pin!(requests.recv())).await {
                 Either::Left((landed, _)) => scopes.retain(|(flight, _)| Some(*flight) != landed),
-                Either::Right((Some(request), _)) => queue.push_back(request),
+                Either::Right((Some(request), _)) => queue.push(request),
                 Either::Right((None, _)) => return,
             }
         }

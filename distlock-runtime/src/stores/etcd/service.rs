@@ -62,7 +62,7 @@ impl Etcd {
     async fn change(&self, lock: &Lock<'_>, node: &Node, change: Op) -> Reply<Option<i64>> {
         let save = lock.save.map(|save| put(self.layout().result(lock.key).key, save.result.to_owned(), save.keep));
         let scope = if save.is_some() { Scope::key(lock.key) } else { Scope::node(lock.key, &node.name) };
-        let unchanged = Range::of(node.name.clone()).is_at(node.version);
+        let unchanged = Range::of(node.name.clone()).has_revision(node.version);
         let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).collect(), Vec::new());
         let mut answer = self.send(scope, vec![txn], lock.timeout).await?;
         Ok(answer.take_nested().succeeded.then(|| answer.revision()))
@@ -85,7 +85,7 @@ impl Service for Etcd {
     async fn ping(&self, time: Duration) -> Reply<()> {
         let base = self.layout().base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
-        let never = Txn { compare: vec![base.is_at(-1)], success, failure: Vec::new() };
+        let never = Txn { compare: vec![base.has_revision(-1)], success, failure: Vec::new() };
         self.sender.client.call::<TxnAnswer>(TXN, &never, time).await.map(drop)
     }
 
@@ -96,9 +96,9 @@ impl Service for Etcd {
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let name = self.layout().node(lock.key, 0);
-        let (is_free, reads) = self.ranges(lock).map(|range| (range.clone().is_at(0), range.get())).unzip();
+        let (is_free, reads) = self.ranges(lock).map(|range| (range.clone().has_revision(0), range.get())).unzip();
         let txn = Op::when(is_free, vec![put(name.clone(), entry.encode(), entry.ttl)], reads);
-        let mut answer = self.send(Scope::key(lock.key), vec![txn], lock.timeout).await?;
+        let mut answer = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout).await?;
         Ok(match (answer.take_nested(), answer.revision()) {
             (TxnAnswer { succeeded: true, .. }, revision) => {
                 First::Created(Node::new(name, entry.clone(), revision, revision))
@@ -109,10 +109,13 @@ impl Service for Etcd {
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let name = self.layout().node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
-        let create =
-            Op::when(vec![Range::of(name.clone()).is_at(0)], vec![put(name, entry.encode(), entry.ttl)], Vec::new());
+        let create = Op::when(
+            vec![Range::of(name.clone()).has_revision(0)],
+            vec![put(name, entry.encode(), entry.ttl)],
+            Vec::new(),
+        );
         let operations = [create].into_iter().chain(self.ranges(lock).map(Range::get)).collect();
-        let mut answer = self.send(Scope::key(lock.key), operations, lock.timeout).await?;
+        let mut answer = self.send(Scope::new_node(lock.key), operations, lock.timeout).await?;
         Ok((answer.take_nested().succeeded, view(answer, 1)))
     }
 
@@ -134,7 +137,7 @@ impl Service for Etcd {
     async fn set_base(&self, old: Option<Base>, value: i64, time: Duration) -> Reply<()> {
         let base = self.layout().base();
         let (scope, write) = (Scope::key(&base.key), Op::put(base.key.clone(), value.to_string(), 0));
-        let txn = Op::when(vec![base.is_at(old.map_or(0, |old| old.version))], vec![write], Vec::new());
+        let txn = Op::when(vec![base.has_revision(old.map_or(0, |old| old.version))], vec![write], Vec::new());
         self.send(scope, vec![txn], time).await.map(drop)
     }
 

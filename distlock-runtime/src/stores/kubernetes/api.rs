@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde_json::Value;
+use tokio::time::timeout;
 
 use super::Cluster;
 use crate::LockError;
@@ -58,7 +59,7 @@ impl Api {
         let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
         let mut response = self.send(&method, rest, body.clone(), time).await?;
         if response.status == StatusCode::UNAUTHORIZED {
-            *self.token.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.cached_token() = None;
             response = self.send(&method, rest, body, time).await?;
         }
         let object: Option<Value> = serde_json::from_slice(&response.body).ok();
@@ -83,32 +84,46 @@ impl Api {
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace);
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let mut request = connection.client.request(method.clone(), &path).header("content-type", kind);
-        if let Some(token) = self.token().await? {
+        if let Some(token) = self.token(time).await? {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let response = connection.within(time, connection.client.call(request, body)).await?;
-        // The server ends a connection after a 401.
-        if response.as_ref().ok().is_none_or(|response| response.status == StatusCode::UNAUTHORIZED) {
+        // The server ends a connection after a 401. After an error of its own, another server may do better.
+        let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
+        if !response.as_ref().is_ok_and(|response| is_usable(response.status)) {
             connection.retire();
         }
         response.map_err(|why| StoreError::interrupted(format!("the connection to {} broke ({why})", connection.name)))
     }
 
+    /// One request refreshes an old token. If that fails or takes long, the old one is used: only a 401 says that it has expired.
+    async fn token(&self, time: Duration) -> Reply<Option<String>> {
+        let (now, old) = (Time::now(), self.cached_token().clone());
+        let new = match old {
+            Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => return Ok(Some(token)),
+            Some((token, _)) => {
+                *self.cached_token() = Some((token.clone(), now));
+                timeout(time / 2, self.read_token()).await.ok().and_then(Result::ok).flatten().or(Some(token))
+            }
+            None => self.read_token().await?,
+        };
+        *self.cached_token() = new.clone().map(|token| (token, now));
+        Ok(new)
+    }
+
     /// The token of the callback, or else of the file.
-    async fn token(&self) -> Reply<Option<String>> {
-        let cached = self.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some((token, _)) = cached.filter(|(_, read)| Time::now().saturating_since(*read) < TOKEN_AGE) {
-            return Ok(Some(token));
-        }
+    async fn read_token(&self) -> Reply<Option<String>> {
         let unreadable = |error| StoreError::permanent(format!("the token file can't be read: {error}"));
         let token = match (self.target.credentials.fetch(self.target.connect_timeout).await?, &self.token_file) {
             (Some(credentials), _) => credentials.password,
             (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
             (None, None) => return Ok(None),
         };
-        let token = token.trim_start_matches('\u{feff}').trim().to_owned();
-        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some((token.clone(), Time::now()));
-        Ok(Some(token))
+        Ok(Some(token.trim_start_matches('\u{feff}').trim().to_owned()))
+    }
+
+    fn cached_token(&self) -> MutexGuard<'_, Option<(String, Time)>> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn begin(&self, attempt: Attempt<Http2>) {
@@ -131,7 +146,7 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
     match status.as_u16() {
         401 => StoreError::permanent(format!("{text}; the token is wrong or has expired")),
-        403 => {
+        403 if message.contains("cannot") => {
             StoreError::permanent(format!("{text}; a Role must grant get, list, create, patch and delete on `leases`"))
         }
         429 => StoreError::transient(text),

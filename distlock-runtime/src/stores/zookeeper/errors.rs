@@ -7,6 +7,10 @@ use crate::store::StoreError;
 pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let text = format!("{name}: {error}");
     match error {
+        // The crate says so of the requests whose connection was closed along with its runtime.
+        Error::UnexpectedError(why) if why.starts_with("BUG") => {
+            return StoreError::interrupted(format!("the connection to {name} was closed"));
+        }
         Error::NoAuth => {
             StoreError::permanent(format!("{text}; check the login, and that the ACL of the root gives it all rights"))
         }

@@ -71,11 +71,6 @@ fn name(key: &str) -> String {
     name
 }
 
-/// The position of a child. One without a sequence number comes first, so it blocks the lock.
-pub(super) fn sequence(child: &str) -> Option<u64> {
-    child.get(child.len().checked_sub(10)?..)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

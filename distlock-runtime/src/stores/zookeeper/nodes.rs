@@ -3,7 +3,7 @@
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
 
-use super::layout::{Layout, sequence};
+use super::layout::Layout;
 use super::results;
 use super::session::Session;
 use crate::store::Lock;
@@ -29,11 +29,10 @@ impl Nodes<'_> {
         if let Some(synced) = synced {
             synced.await?;
         }
-        let (mut children, shell) = match listed.await {
+        let (children, shell) = match listed.await {
             Err(Error::NoNode) => (Vec::new(), None),
             children => (children?, Some(0)),
         };
-        children.sort_by_key(|child| sequence(child));
         let mut paths: Vec<_> = children.iter().map(|child| format!("{parent}/{child}")).collect();
         // The result comes last. A holder that is gone by then has saved it.
         paths.extend(self.lock.idempotent.then(|| self.layout.result(self.lock.key).1));
@@ -48,7 +47,10 @@ impl Nodes<'_> {
                 ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
             })
         };
-        Ok(View { nodes: paths.into_iter().zip(found).filter_map(node).collect(), result, shell })
+        let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
+        // That is the order of the sequence numbers, until these overflow.
+        nodes.sort_by_key(|node| node.created);
+        Ok(View { nodes, result, shell })
     }
 
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
@@ -122,10 +124,10 @@ impl Nodes<'_> {
                 Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
                 Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
                 Err(OperationFailed { source: Error::NoNode, .. }) => {
-                    results::create_folder(self.session, &folder).await?
+                    results::create_folder(self.session, &folder).await?;
                 }
                 Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth, .. }) if deletes_parent => {
-                    deletes_parent = false
+                    deletes_parent = false;
                 }
                 Err(error) => return Err(error.into()),
             }

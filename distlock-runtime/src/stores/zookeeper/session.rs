@@ -62,7 +62,7 @@ impl Session {
             let sent = Time::now();
             match connection.within(time, session.client.sync("/")).await {
                 Ok(Ok(())) => {
-                    session.liveness.lock().unwrap_or_else(PoisonError::into_inner).answered(sent, Time::now())
+                    session.liveness.lock().unwrap_or_else(PoisonError::into_inner).answered(sent, Time::now());
                 }
                 // A busy connection stays open, and a silent one is closed by now.
                 Err(_) => {}
