@@ -1,6 +1,6 @@
 //! distlock is a distributed lock for async functions, across all your processes and machines. With `idempotent`, a repeated call gets the
-//! first one's result, and your function doesn't run again. You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and Redis
-//! or PostgreSQL keeps locks and results.
+//! first one's result, and your function doesn't run again. You add the attribute [`#[distributed_lock]`](macro@distributed_lock), and a store
+//! such as Redis, PostgreSQL or etcd keeps locks and results.
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
@@ -25,7 +25,7 @@
 //! | .. | Look at |
 //! |---|---|
 //! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
-//! | connect to Redis, Sentinel, a cluster, several servers or PostgreSQL | [`LockManagerBuilder::url`] |
+//! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, etcd, ZooKeeper or Kubernetes | [`LockManagerBuilder::url`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
 //! | finish the work when its caller leaves | [`OnDrop`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
@@ -43,6 +43,8 @@
 //! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and `sha2`.
 //! - `tls`: `rediss://` URLs.
 //! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
+//! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include `tls`.
+//! - `zookeeper-tls`: `zookeepers://` URLs. It needs a C compiler.
 //! - `metrics`: counters and histograms through the crate `metrics`.
 //! - `test-util`: locks in memory that fail on demand, and `assert_locked!`.
 //! - `conformance`: the tests that every store must pass.
@@ -126,6 +128,9 @@ mod documents {
         Readme: "README.md",
         Tutorial: "docs/tutorial.md",
         HowItWorks: "docs/how-it-works.md",
+        Etcd: "docs/guides/etcd.md",
+        Kubernetes: "docs/guides/kubernetes.md",
+        ZooKeeper: "docs/guides/zookeeper.md",
         Monitoring: "docs/guides/monitoring.md",
         Outages: "docs/guides/outages.md",
         Payments: "docs/guides/payments.md",
