@@ -50,3 +50,26 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
         cycle(&manager, "k").await;
     }
 }
+
+/// A script sets expiries by the running clock, and judges them by the time at which it began.
+#[tokio::test]
+async fn a_clock_that_is_set_back_during_a_script_leaves_no_endless_key() {
+    const SHARES: &str = include_str!("../../../distlock-runtime/src/stores/redis/protocol/scripts/parts/shares.lua");
+    let clock = FakeClock::new();
+    let server = Server::options().clock(&clock).directive("lua-time-limit", "1").start().await;
+    let script = format!(
+        "{SHARES}
+        local begin = milliseconds()
+        set_share('k', 'r', 'ours', 60000, begin)
+        while milliseconds() >= begin do end
+        set_share('k', 'r', 'ours', 60000, milliseconds())
+        return redis.call('PTTL', 'k')"
+    );
+    let (eval, ping) = (cmd("EVAL").arg(script).arg(0).clone(), cmd("PING"));
+    let is_busy = async || server.query::<()>(&ping).await.is_err_and(|error| error.code() == Some("BUSY"));
+    let (remaining, ()) = tokio::join!(server.query::<i64>(&eval), async {
+        eventually("the script to run", is_busy).await;
+        clock.jump_to(-3_600);
+    });
+    assert_ne!(remaining.unwrap(), -1);
+}

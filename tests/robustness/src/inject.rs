@@ -282,7 +282,8 @@ pub(crate) async fn step(world: &World, clock: &FakeClock, keys: Vec<String>, fa
         clock.jump_to(to);
         // A server looks at its clock when it begins with a batch of requests.
         sleep(Duration::from_millis(5)).await;
-        if is_forward {
+        // Redis also drops a shared lock that a script renews while the clock goes back.
+        if is_forward || !matches!(world.topology, Topology::Postgres | Topology::Redlock) {
             lost(world, why, keys.clone(), [from, now(), now()]);
         }
         if to != 0 {

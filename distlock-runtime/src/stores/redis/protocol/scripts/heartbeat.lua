@@ -20,9 +20,7 @@ local function keep(lock, queue, reservation, value, kind)
   if not redis.call('ZSCORE', queue, 'q' .. member) or is_held_by(lock, kind, value, now) then
     return nil
   end
-  -- The expiry comes first. If memory is short, a script may add something only after it has changed something else.
-  redis.call('PEXPIRE', queue, ARGV[2])
-  redis.call('ZADD', queue, score, 's' .. member)
+  write(queue, ARGV[2], score, 's' .. member)
   local who, remaining = obstacle(lock, reservation, kind, now)
   if who then
     mark_contended(lock)

@@ -55,9 +55,7 @@ if not ours then
     redis.call('ZADD', queue, math.max(now, (tonumber(last[2]) or 0) + 1), 'q' .. member)
     expire(queue, last[1] == nil, forget)
   end
-  -- The expiry comes first. If memory is short, a script may add something only after it has changed something else.
-  redis.call('PEXPIRE', queue, forget)
-  redis.call('ZADD', queue, -now, 's' .. member)
+  write(queue, forget, -now, 's' .. member)
   for _, silent in ipairs(redis.call('ZRANGEBYSCORE', queue, forget - now, -1, 'LIMIT', 0, 64)) do
     leave(queue, string.sub(silent, 2))
   end

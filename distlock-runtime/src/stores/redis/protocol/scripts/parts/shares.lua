@@ -67,6 +67,15 @@ local function expire(name, new, ttl)
   end
 end
 
+-- Sets a score in a sorted set that exists, and the set's expiry. The expiry comes first: if memory is short, a script may add something
+-- only after it has changed something else. If the clock is set back during a script, that deletes the set, and the new one needs it again.
+local function write(name, ttl, score, member)
+  redis.call('PEXPIRE', name, ttl)
+  if redis.call('ZADD', name, score, member) == 1 then
+    redis.call('PEXPIRE', name, ttl)
+  end
+end
+
 -- Removes shares that have expired.
 local function purge(lock, now)
   local kinds = {}
@@ -201,9 +210,7 @@ end
 local function set_share(lock, kind, value, ttl, now)
   local share, left = kind .. ':' .. value, redis.call('PTTL', lock)
   if redis.call('ZSCORE', lock, share) then
-    -- The lock's expiry comes first. If memory is short, a script may add something only after it has changed something else.
-    redis.call('PEXPIRE', lock, math.max(left, ttl))
-    redis.call('ZADD', lock, now + ttl, share)
+    write(lock, math.max(left, ttl), now + ttl, share)
     return
   end
   local name, count = counter(lock, kind, 1)
