@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use distlock::FencingToken;
@@ -20,8 +19,8 @@ pub(crate) struct Spy {
     pub(crate) inner: Arc<dyn Store>,
     requests: Mutex<Vec<&'static str>>,
     callers: Mutex<Callers>,
-    /// How often waiters have asked by themselves.
-    pub(crate) asks: AtomicUsize,
+    /// The key of each request that a waiter has made by itself.
+    asks: Mutex<Vec<String>>,
     fault: watch::Sender<Option<Fault>>,
 }
 
@@ -53,7 +52,7 @@ impl Spy {
             inner,
             requests: Mutex::default(),
             callers: Mutex::default(),
-            asks: AtomicUsize::new(0),
+            asks: Mutex::default(),
             fault: watch::Sender::default(),
         })
     }
@@ -61,6 +60,11 @@ impl Spy {
     /// The methods that were called so far, such as `acquire`. A release that the store wants repeated counts once.
     pub(crate) fn requests(&self) -> Vec<&'static str> {
         self.requests.lock().unwrap().iter().copied().filter(|method| *method != REPEATED).collect()
+    }
+
+    /// How often the waiters for a key, or for any, have asked by themselves.
+    pub(crate) fn asks(&self, key: Option<&str>) -> usize {
+        self.asks.lock().unwrap().iter().filter(|asked| key.is_none_or(|key| key == *asked)).count()
     }
 
     pub(crate) fn callers(&self) -> Callers {
@@ -191,7 +195,7 @@ impl Store for Spy {
         Some(Box::pin(async move {
             let report = |event: WaitEvent<'_>| {
                 self.note(&[lock], Caller::Waits { is_asking: !matches!(event, WaitEvent::Refused(_)) });
-                self.asks.fetch_add(matches!(event, WaitEvent::Asking).into(), Ordering::Relaxed);
+                self.asks.lock().unwrap().extend(matches!(event, WaitEvent::Asking).then(|| lock.key.to_owned()));
                 report(event);
             };
             let answer = self.send("wait", self.inner.wait(lock, &report).unwrap()).await;

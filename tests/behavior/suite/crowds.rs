@@ -1,18 +1,16 @@
 //! So many keys have a waiter that their heartbeats go in batches.
 
-use std::sync::atomic::Ordering;
-
 use super::idempotent::replay;
 use super::*;
 use crate::spy::Spy;
 
 tests![idle_waiters_send_nothing_and_miss_nothing(Servers, Queue, Shared, Results)];
 
-/// Returns when no waiter has asked for some time.
-async fn until_idle(spy: &Spy, millis: u64) {
+/// Returns when no waiter, or none for a key, has asked for some time.
+async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
     let (mut asks, mut since) = (0, Instant::now());
     until("the waiters to be idle", async || {
-        if std::mem::replace(&mut asks, spy.asks.load(Ordering::Relaxed)) != asks {
+        if std::mem::replace(&mut asks, spy.asks(key)) != asks {
             since = Instant::now();
         }
         since.elapsed() > Duration::from_millis(millis)
@@ -34,14 +32,14 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
         outer.started().await;
         let retry = start(replay(locks.lock("paid").wait(LONG))).await;
         cx.until_waiters("paid", 1).await;
-        until_idle(&spy, 1_500).await;
+        until_idle(&spy, None, 1_500).await;
         outer.finish();
         assert_eq!(retry.await.unwrap().unwrap(), 7);
     })
     .await;
     let keeps_readers_out = async || {
         // On Redis and PostgreSQL, no place lasts for so long without a heartbeat.
-        until_idle(&spy, 5_500).await;
+        until_idle(&spy, Some("0"), 5_500).await;
         Read.of(cx.other.lock("0")).acquire().await.is_err_and(|error| error.to_string().contains("which waits"))
     };
     until("the idle writer to keep its place", keeps_readers_out).await;

@@ -1,7 +1,5 @@
 //! The order of waiters.
 
-use std::sync::atomic::Ordering;
-
 use distlock::LockGuard;
 use tokio::task::JoinHandle;
 
@@ -85,8 +83,8 @@ async fn stalled_waiter_keeps_its_position(cx: &Context) {
     cx.until_waiters("k", 2).await;
     // The first waiter is silent for longer than the default command timeout, but within its own.
     sleep(Duration::from_millis(1_500)).await;
-    let (asks, first) = (spy.asks.load(Ordering::Relaxed), start(first).await);
-    until("two heartbeats", async || spy.asks.load(Ordering::Relaxed) >= asks + 2).await;
+    let (asks, first) = (spy.asks(None), start(first).await);
+    until("two heartbeats", async || spy.asks(None) >= asks + 2).await;
     drop(holder);
     assert_served(vec![first, second], &[1, 1]).await;
 }
