@@ -16,6 +16,11 @@ pub(crate) fn platform() -> String {
         format!("- machine: {}, {cores} cores, {}", model(&cpu), output("uname", &["-sr"])),
         format!("- Redis: {}", version_after("v=", &output("redis-server", &["--version"]))),
         format!("- PostgreSQL: {}", version_after("(PostgreSQL) ", &output("psql", &["--version"]))),
+        format!("- etcd: {}", version_after("etcd Version: ", &output("etcd", &["--version"]).replace('\n', " "))),
+        format!(
+            "- ZooKeeper: {}",
+            output("dpkg-query", &["--show", "--showformat=${source:Upstream-Version}", "libzookeeper-java"])
+        ),
         format!("- Rust: {}", output("rustc", &["--version"])),
     ]
     .join("\n")

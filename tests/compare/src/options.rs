@@ -1,14 +1,15 @@
 //! What is asked for on the command line.
 
-use crate::resilience::{SCENARIOS, Scenario};
+use crate::resilience::{Scenario, scenarios};
 use crate::workloads::Workload;
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
-  --quick            a first look, in about two minutes; a full run takes about twenty
+  --quick            a first look, in about two minutes; a full run takes about thirty
   --only <workload>  only this one; may be repeated: shared, apart, network, contended, held, redlock, frozen,
-                     postgres, postgresheld; and for docs/resilience.md: outage, overload, waiters, poolers, cleaning
+                     postgres, postgresheld; and for docs/resilience.md: outage, overload, waiters, poolers, cleaning;
+                     for docs/recipes.md: recipes, etcdheld
   --write            write the pages also after a quick or partial run, with what that has measured
 
 Peers in other languages take part where they are installed, or where these variables say:
@@ -35,7 +36,7 @@ impl Options {
                 "--only" => {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
                     let is_workload = Workload::ALL.iter().any(|workload| workload.name() == *name);
-                    if !is_workload && !SCENARIOS.iter().any(|scenario| scenario.name == name) {
+                    if !is_workload && !scenarios().any(|scenario| scenario.name == name) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
                     options.only.push(name.clone());
@@ -51,11 +52,9 @@ impl Options {
         Workload::ALL.iter().copied().filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
     }
 
-    /// They have no quick form.
-    pub(crate) fn scenarios(&self) -> impl Iterator<Item = &'static Scenario> {
-        SCENARIOS.iter().filter(|scenario| {
-            self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario.name)
-        })
+    /// Scenarios have no quick form.
+    pub(crate) fn has(&self, scenario: &Scenario) -> bool {
+        self.only.is_empty() && !self.quick || self.only.iter().any(|name| name == scenario.name)
     }
 
     /// A partial run must not take the place of a full one unasked.

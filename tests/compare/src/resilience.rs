@@ -1,10 +1,11 @@
-//! distlock under outages, overload and crowds of waiters. Each case has its own process and server.
+//! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and ZooKeeper. Each case has its own process and server.
 
 mod cleaning;
 mod forwarder;
 mod outage;
 mod overload;
 mod poolers;
+mod recipes;
 mod service;
 mod waiters;
 
@@ -20,19 +21,28 @@ use crate::{Failure, machine};
 /// The first argument of a process that runs one case.
 pub(crate) const ROLE: &str = "--case";
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/resilience.md");
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
 
-const ABOUT: &str = "\
+const RESILIENCE: &str = "\
 # Resilience
 
 This page measures what [Outages and overload](guides/outages.md) describes. Unless a section says otherwise, calls have \
 `ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
-Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.
+Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
-`cargo xtask compare` wrote this page:";
+/// Each page with its file and its introduction.
+const PAGES: [(&str, &str, &[Scenario]); 2] = [
+    (
+        "resilience.md",
+        RESILIENCE,
+        &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO],
+    ),
+    ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::HELD]),
+];
 
-pub(crate) const SCENARIOS: &[Scenario] =
-    &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO];
+pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
+    PAGES.iter().flat_map(|(.., scenarios)| *scenarios)
+}
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -45,11 +55,15 @@ pub(crate) struct Scenario {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    if options.scenarios().next().is_none() {
-        return Ok(());
-    }
-    let mut page = format!("{ABOUT}\n\n{}\n", machine::platform());
-    for scenario in options.scenarios() {
+    PAGES.iter().try_for_each(|(file, about, scenarios)| {
+        let chosen: Vec<_> = scenarios.iter().filter(|scenario| options.has(scenario)).collect();
+        if chosen.is_empty() { Ok(()) } else { run_page(options, file, about, &chosen) }
+    })
+}
+
+fn run_page(options: &Options, file: &str, about: &str, scenarios: &[&Scenario]) -> Result<(), Failure> {
+    let mut page = format!("{about}\n\n`cargo xtask compare` wrote this page:\n\n{}\n", machine::platform());
+    for scenario in scenarios {
         let mut lines = vec![row("", scenario.columns.iter().copied())];
         for case in scenario.cases {
             eprintln!("{}: {case} ..", scenario.name);
@@ -66,8 +80,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
     print!("{page}");
     if options.writes() {
-        std::fs::write(PAGE, page)?;
-        eprintln!("written: {PAGE}");
+        std::fs::write(format!("{DOCS}/{file}"), page)?;
+        eprintln!("written: docs/{file}");
     }
     Ok(())
 }
@@ -78,6 +92,6 @@ fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {
 
 #[tokio::main]
 pub(crate) async fn play(name: &str, case: &str) {
-    let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name).expect("a known scenario");
+    let scenario = scenarios().find(|scenario| scenario.name == name).expect("a known scenario");
     println!("{}", (scenario.run)(case).await);
 }

@@ -19,8 +19,8 @@ Usage: cargo xtask <command>
   robustness
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
-  compare   measures distlock against hand-written code and other locks on Redis and PostgreSQL, and writes
-            docs/comparison.md and docs/resilience.md: about twenty minutes; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
+  compare   measures distlock against hand-written code and other locks, and writes docs/comparison.md,
+            docs/recipes.md and docs/resilience.md: about half an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
   needs     only installs what the tests need
   help      this text
 
@@ -33,9 +33,9 @@ fn main() -> ExitCode {
         ["test"] => run::timed("test", steps::test),
         ["full"] => run::timed("full", steps::full),
         ["plant"] => needs::install_missing().and_then(|()| plant::all()),
-        ["needs"] => needs::install_missing().and_then(|()| conda::install_servers().map(drop)),
-        ["robustness", options @ ..] => steps::robustness(options),
-        ["compare", options @ ..] => steps::compare(options),
+        ["needs"] => install_all(),
+        ["robustness", options @ ..] => install_all().and_then(|()| steps::robustness(options)),
+        ["compare", options @ ..] => install_all().and_then(|()| steps::compare(options)),
         [] | ["help" | "--help" | "-h"] => {
             println!("{HELP}");
             Ok(())
@@ -49,4 +49,8 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn install_all() -> Result<(), String> {
+    needs::install_missing().and_then(|()| conda::install_servers().map(drop))
 }

@@ -17,6 +17,11 @@ const NEEDS: &[Need] = &[
     Need { package: "pgbouncer", is_there: has_pgbouncer },
     Need { package: "etcd-server", is_there: || runs("etcd", "--version") },
     Need { package: "etcd-client", is_there: || runs("etcdctl", "version") },
+    Need { package: "protobuf-compiler", is_there: || runs("protoc", "--version") },
+    Need {
+        package: "libprotobuf-dev",
+        is_there: || Path::new("/usr/include/google/protobuf/descriptor.proto").exists(),
+    },
     Need { package: "curl", is_there: || runs("curl", "--version") },
     Need { package: "libzookeeper-java", is_there: || Path::new("/usr/share/java/zookeeper.jar").exists() },
     Need { package: "libcurator-recipes-java", is_there: || Path::new("/usr/share/java/curator-recipes.jar").exists() },

@@ -4,18 +4,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use distlock::LockError;
+use harness::daemon::Daemon;
 use tokio::time::sleep;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use super::Scenario;
-use super::service::{Store, open_loop, pay_any, seconds};
+use super::service::{Store, lock_only, open_loop, pay_any, seconds};
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "outage",
     title: "An outage of 10 s",
     about: "1,000 calls a second on distinct keys, each with 50 ms of work, for 28 s. After 3 s, the server is frozen or killed. A call is bad if it \
-            fails or takes a second. Log lines are those from INFO up.",
+            fails or takes a second. Log lines are those from INFO up. etcd and ZooKeeper have three servers, and all are hit; they are back when all serve again. \
+            Kubernetes gets 100 calls a second without `idempotent`, and its API server is hit.",
     columns: &[
         "last bad call, s after the return",
         "bad calls from 2 s after it",
@@ -24,7 +26,18 @@ pub(super) const SCENARIO: Scenario = Scenario {
         "`Busy`",
         "log lines",
     ],
-    cases: &["Redis, frozen", "Redis, killed", "PostgreSQL, frozen", "PostgreSQL, killed"],
+    cases: &[
+        "Redis, frozen",
+        "Redis, killed",
+        "PostgreSQL, frozen",
+        "PostgreSQL, killed",
+        "etcd, frozen",
+        "etcd, killed",
+        "ZooKeeper, frozen",
+        "ZooKeeper, killed",
+        "Kubernetes, frozen",
+        "Kubernetes, killed",
+    ],
     run: |case| Box::pin(run(case)),
 };
 
@@ -50,9 +63,13 @@ async fn run(case: &str) -> String {
     let store = Store::start(case).await;
     store.connect().await.install().unwrap();
     let (mut tasks, mut calls) = (Vec::new(), Vec::new());
-    let call =
-        async |due: Instant| Call { due, error: pay_any(Duration::from_millis(50)).await.err(), took: due.elapsed() };
-    let load = open_loop(1_000.0, seconds(28), |due| tasks.push(tokio::spawn(call(due))));
+    let (is_lease, work) = (matches!(store, Store::Kubernetes(_)), Duration::from_millis(50));
+    let call = |due: Instant| async move {
+        let outcome = if is_lease { lock_only(fastrand::u64(..), work).await } else { pay_any(work).await };
+        Call { due, error: outcome.err(), took: due.elapsed() }
+    };
+    let load =
+        open_loop(if is_lease { 100.0 } else { 1_000.0 }, seconds(28), |due| tasks.push(tokio::spawn(call(due))));
     let ((), back) = tokio::join!(load, outage(&store, case.ends_with("frozen")));
     for task in tasks {
         calls.push(task.await.unwrap());
@@ -79,6 +96,10 @@ async fn outage(store: &Store, is_freeze: bool) -> Instant {
         (Store::Redis(server), false) => server.kill(),
         (Store::Postgres(server), true) => server.freeze(),
         (Store::Postgres(server), false) => server.kill(),
+        (Store::Kubernetes(cluster), true) => cluster.server.freeze(),
+        (Store::Kubernetes(cluster), false) => cluster.server.kill(),
+        (_, true) => store.quorum().unwrap().freeze(),
+        (_, false) => store.quorum().unwrap().members.iter().for_each(Daemon::kill),
     }
     sleep(seconds(10)).await;
     match (store, is_freeze) {
@@ -86,6 +107,13 @@ async fn outage(store: &Store, is_freeze: bool) -> Instant {
         (Store::Redis(server), false) => server.relaunch().await,
         (Store::Postgres(server), true) => server.thaw(),
         (Store::Postgres(server), false) => server.restart().await,
+        (Store::Kubernetes(cluster), true) => cluster.server.thaw(),
+        (Store::Kubernetes(cluster), false) => cluster.restart().await,
+        (_, true) => {
+            store.quorum().unwrap().thaw();
+            store.quorum().unwrap().ready().await;
+        }
+        (_, false) => store.quorum().unwrap().restart().await,
     }
     Instant::now()
 }

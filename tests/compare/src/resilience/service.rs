@@ -3,22 +3,47 @@
 use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use harness::etcd::{self, Etcd};
+use harness::kubernetes::Kubernetes;
 use harness::postgres::Postgres;
+use harness::quorum::Quorum;
 use harness::server::Server;
+use harness::zookeeper::{self, ZooKeeper};
 use tokio::time::sleep;
 
 pub(super) enum Store {
     Redis(Server),
     Postgres(Postgres),
+    Etcd(Etcd),
+    ZooKeeper(ZooKeeper),
+    Kubernetes(Kubernetes),
 }
 
 impl Store {
     /// Starts the store that a case names first.
     pub(super) async fn start(case: &str) -> Store {
-        if case.starts_with("Redis") {
-            Store::Redis(Server::options().directive("appendonly", "yes").start().await)
-        } else {
-            Store::Postgres(postgres().await)
+        match case.split(',').next() {
+            Some("Redis") => Store::Redis(Server::options().directive("appendonly", "yes").start().await),
+            Some("etcd") => Store::Etcd(etcd::Options::default().start().await),
+            Some("ZooKeeper") => {
+                // The tests turn the optimizing compiler off.
+                let flags = "-XX:TieredStopAtLevel=4".to_owned();
+                Store::ZooKeeper(zookeeper::Options { flags, ..Default::default() }.start().await)
+            }
+            Some("Kubernetes") => {
+                let cluster = Kubernetes::start().await;
+                cluster.create_namespace("locks").await;
+                Store::Kubernetes(cluster)
+            }
+            _ => Store::Postgres(postgres().await),
+        }
+    }
+
+    pub(super) fn quorum(&self) -> Option<&Quorum> {
+        match self {
+            Store::Etcd(cluster) => Some(cluster),
+            Store::ZooKeeper(ensemble) => Some(ensemble),
+            _ => None,
         }
     }
 
@@ -26,6 +51,9 @@ impl Store {
         match self {
             Store::Redis(server) => server.address(),
             Store::Postgres(server) => server.address(),
+            Store::Etcd(cluster) => cluster.addresses.join(","),
+            Store::ZooKeeper(ensemble) => ensemble.addresses.join(","),
+            Store::Kubernetes(cluster) => cluster.address.clone(),
         }
     }
 
@@ -34,10 +62,14 @@ impl Store {
     }
 
     pub(super) async fn connect_at(&self, address: &str) -> LockManager {
-        match self {
-            Store::Redis(server) => connect(server.url_at(address)).await,
-            Store::Postgres(server) => connect(server.url_at(address)).await,
-        }
+        connect(match self {
+            Store::Redis(server) => server.url_at(address),
+            Store::Postgres(server) => server.url_at(address),
+            Store::Etcd(_) => format!("etcd://{address}"),
+            Store::ZooKeeper(_) => format!("zookeeper://{address}"),
+            Store::Kubernetes(cluster) => cluster.url_at("locks", address),
+        })
+        .await
     }
 }
 
@@ -61,6 +93,13 @@ async fn pay(id: u64, work: Duration) -> Result<u64, LockError> {
     if !work.is_zero() {
         sleep(work).await;
     }
+    Ok(id)
+}
+
+/// The same for a store without saved results.
+#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s")]
+pub(super) async fn lock_only(id: u64, work: Duration) -> Result<u64, LockError> {
+    sleep(work).await;
     Ok(id)
 }
 

@@ -1,0 +1,132 @@
+//! distlock beside the locks that the clients of etcd and ZooKeeper bring.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use distlock::{LockError, LockManager};
+use futures_util::future::join_all;
+use harness::zookeeper::client::{Acls, Client, CreateMode, LockOptions, LockPrefix};
+use tokio::task::JoinSet;
+
+use super::Scenario;
+use super::service::{Store, lost, seconds};
+use crate::statistics::Spread;
+
+pub(super) const ABOUT: &str = "\
+# Speed on etcd and ZooKeeper
+
+Three servers with their defaults share the machine with a release build of the client, which connects to the leader.";
+
+pub(super) const FREE: Scenario = Scenario {
+    name: "recipes",
+    title: "A free lock",
+    about: "Each task acquires and releases locks in a loop: a new key for each call, or always its own. The other lock is that of \
+            `etcd-client` 0.21, with one lease for all calls, or the Curator recipe of `zookeeper-client` 0.11. distlock has `wait`, as they do. \
+            The figures are medians of nine rounds, in which each has half a second. The quartiles are in parentheses.",
+    columns: &["the other lock, calls/s", "distlock, calls/s", "of the other lock"],
+    cases: &[
+        "etcd, new keys, 1 task",
+        "etcd, new keys, 64 tasks",
+        "etcd, own key, 1 task",
+        "etcd, own key, 64 tasks",
+        "ZooKeeper, new keys, 1 task",
+        "ZooKeeper, new keys, 64 tasks",
+        "ZooKeeper, own key, 1 task",
+        "ZooKeeper, own key, 64 tasks",
+    ],
+    run: |case| Box::pin(free(case)),
+};
+
+pub(super) const HELD: Scenario = Scenario {
+    name: "etcdheld",
+    title: "Held locks",
+    about: "One lock manager holds the locks for 30 s, with a `ttl` of 5 s.",
+    columns: &["locks", "lost"],
+    cases: &["etcd"],
+    run: |case| Box::pin(held(case)),
+};
+
+enum Contender {
+    Distlock(LockManager),
+    Etcd(Box<etcd_client::LockClient>, i64),
+    ZooKeeper(Client),
+}
+
+impl Contender {
+    async fn other(store: &Store, address: &str) -> Contender {
+        if let Store::ZooKeeper(_) = store {
+            return Contender::ZooKeeper(
+                Client::connector().with_session_timeout(seconds(40)).connect(address).await.unwrap(),
+            );
+        }
+        let mut client = etcd_client::Client::connect([address], None).await.unwrap();
+        Contender::Etcd(Box::new(client.lock_client()), client.lease_grant(600, None).await.unwrap().id())
+    }
+
+    async fn cycle(&self, key: &str) {
+        match self {
+            Contender::Distlock(locks) => {
+                locks.lock(key).wait(seconds(10)).run(async { Ok::<_, LockError>(()) }).await.unwrap()
+            }
+            Contender::Etcd(client, lease) => {
+                let mut client = client.clone();
+                let held = client.lock(key, Some(etcd_client::LockOptions::new().with_lease(*lease))).await.unwrap();
+                client.unlock(held.key()).await.unwrap();
+            }
+            Contender::ZooKeeper(client) => {
+                let (parent, containers) = (format!("/{key}"), CreateMode::Container.with_acls(Acls::anyone_all()));
+                let options = LockOptions::new(Acls::anyone_all()).with_ancestor_options(containers).unwrap();
+                let held = client.lock(LockPrefix::new_curator(&parent, "lock-").unwrap(), &[], options).await.unwrap();
+                // Its drop doesn't wait for the answer, and would delete the node a second time.
+                client.delete(held.lock_path(), None).await.unwrap();
+                std::mem::forget(held);
+            }
+        }
+    }
+}
+
+async fn free(case: &str) -> String {
+    let store = Store::start(case).await;
+    let (quorum, tasks) = (store.quorum().unwrap(), if case.ends_with("1 task") { 1 } else { 64 });
+    let leader = &quorum.addresses[quorum.leader().await];
+    let contenders =
+        [Contender::other(&store, leader).await, Contender::Distlock(store.connect_at(leader).await)].map(Arc::new);
+    // A JVM takes its time to compile.
+    let (mut rates, warm_up) = ([Vec::new(), Vec::new()], if case.starts_with("etcd") { 1 } else { 12 });
+    for round in 0..warm_up + 9 {
+        for side in [round % 2, 1 - round % 2] {
+            let rate = rate(&contenders[side], tasks, case.contains("new keys")).await;
+            rates[side].extend((round >= warm_up).then_some(rate));
+        }
+    }
+    let [other, ours] = rates.each_ref().map(|rates| Spread::of(rates.clone()).unwrap().median);
+    let Spread { median, low, high } = Spread::of_ratios(&rates[1], &rates[0]).unwrap();
+    format!("{other:.0} | {ours:.0} | **{median:.2}** ({low:.2} to {high:.2})")
+}
+
+async fn rate(contender: &Arc<Contender>, tasks: u64, has_new_keys: bool) -> f64 {
+    let begin = Instant::now();
+    let calls = |task| {
+        let contender = contender.clone();
+        async move {
+            let mut calls = 0.0;
+            while begin.elapsed() < seconds(1) / 2 {
+                contender.cycle(&format!("order:{}", if has_new_keys { fastrand::u64(..) } else { task })).await;
+                calls += 1.0;
+            }
+            calls
+        }
+    };
+    (0..tasks).map(calls).collect::<JoinSet<_>>().join_all().await.iter().sum::<f64>() / begin.elapsed().as_secs_f64()
+}
+
+async fn held(case: &str) -> String {
+    let store = Store::start(case).await;
+    let (locks, mut guards) = (store.connect().await, Vec::new());
+    for hundred in 0..100 {
+        let acquire = |number| locks.lock(format!("held:{hundred}:{number}")).ttl(seconds(5)).acquire();
+        guards.extend(join_all((0..100).map(acquire)).await.into_iter().map(Result::unwrap));
+    }
+    tokio::time::sleep(seconds(30)).await;
+    format!("{} | {}", guards.len(), lost(&guards))
+}
