@@ -314,6 +314,15 @@ impl Refusal {
     pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
         Refusal { index: 0, holder: holder.into(), remaining, unsettled: false }
     }
+
+    /// Names one of several holders, and counts the others.
+    pub(crate) fn by_several(holder: &str, others: usize, remaining: Duration) -> Refusal {
+        match others {
+            0 => Refusal::by(holder, remaining),
+            1 => Refusal::by(format!("{holder} and 1 other"), remaining),
+            _ => Refusal::by(format!("{holder} and {others} others"), remaining),
+        }
+    }
 }
 
 /// What happens while a caller waits for a lock.

@@ -130,3 +130,21 @@ fn open_memory(url: &str, settings: &Settings) -> Opened {
 fn is_memory(url: &str) -> bool {
     url.trim_end_matches('/').eq_ignore_ascii_case("memory:")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_whose_feature_is_off_names_it() {
+        for (feature, is_on) in [
+            ("etcd", cfg!(feature = "etcd")),
+            ("zookeeper", cfg!(feature = "zookeeper")),
+            ("kubernetes", cfg!(feature = "kubernetes")),
+        ] {
+            let error = open_url(&format!("{feature}://host?wrong=1"), &Settings::default()).unwrap_err().to_string();
+            let expected = if is_on { "`wrong`".to_owned() } else { format!("needs the feature `{feature}`") };
+            assert!(error.contains(&expected), "{error}");
+        }
+    }
+}

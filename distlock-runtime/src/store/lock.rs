@@ -1,3 +1,4 @@
+use std::mem::discriminant;
 use std::time::Duration;
 
 /// One lock, as a store sees it. A simple store needs only `key`, `token`, `owner`, `ttl` and `timeout`.
@@ -82,5 +83,18 @@ impl LockMode {
     /// Whether several may hold the lock.
     pub fn is_shared(self) -> bool {
         self != LockMode::Exclusive
+    }
+
+    /// Whether two modes may hold a lock together, if it has room.
+    pub(crate) fn is_like(self, other: LockMode) -> bool {
+        discriminant(&self) == discriminant(&other)
+    }
+
+    pub(crate) fn most_holders(self) -> usize {
+        match self {
+            LockMode::Exclusive => 1,
+            LockMode::Read => usize::MAX,
+            LockMode::Permits(permits) => usize::try_from(permits).unwrap_or(usize::MAX),
+        }
     }
 }

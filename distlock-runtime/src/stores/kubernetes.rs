@@ -52,15 +52,23 @@ fn read(
         Host::list(server.replace("https://", "").trim_end_matches('/'), 443)?
     } else {
         let host = pod_server(variable)?;
-        token_file.get_or_insert_with(|| account.join("token"));
-        if settings.certificates.roots.is_none() {
-            parsed
-                .parameters
-                .entry("cacert".to_owned())
-                .or_insert_with(|| account.join("ca.crt").display().to_string());
+        let mounted = |name| {
+            let missing = || {
+                invalid(
+                    "url",
+                    format!("`{}` is missing; mount the pod's service account", account.join(name).display()),
+                )
+            };
+            Some(account.join(name)).filter(|file| file.exists()).ok_or_else(missing)
+        };
+        if token_file.is_none() && settings.credentials.0.is_none() {
+            token_file = Some(mounted("token")?);
+        }
+        if settings.certificates.roots.is_none() && !parsed.parameters.contains_key("cacert") {
+            parsed.parameters.insert("cacert".to_owned(), mounted("ca.crt")?.display().to_string());
         }
         if namespace.is_empty() {
-            std::fs::read_to_string(account.join("namespace")).unwrap_or_default().trim().clone_into(&mut namespace);
+            std::fs::read_to_string(mounted("namespace")?).unwrap_or_default().trim().clone_into(&mut namespace);
         }
         vec![host]
     };
@@ -99,10 +107,27 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_has_its_account() {
+        let files = harness::certificates::Certificates::new();
+        for (name, text) in [("token", Vec::new()), ("ca.crt", files.pem("ca.pem")), ("namespace", b"shop\n".to_vec())]
+        {
+            std::fs::write(files.path(name), text).unwrap();
+        }
+        let variable = |name: &str| Some(if name.ends_with("HOST") { "::1" } else { "6443" }.to_owned());
+        let Cluster { target, namespace, token_file } =
+            read("kubernetes://", &Settings::default(), files.folder.path(), variable).unwrap();
+        assert_eq!(format!("{target} {namespace}"), "Kubernetes at [::1]:6443 shop");
+        assert_eq!(
+            (token_file, target.certificates().unwrap().roots),
+            (Some(files.path("token").into()), Some(files.pem("ca.pem")))
+        );
+    }
+
+    #[test]
     fn mistakes_name_their_fix() {
         for (url, is_in_pod, expected) in [
             ("kubernetes://shop", false, "runs in no pod"),
-            ("kubernetes://shop", true, "`cacert` can't be read"),
+            ("kubernetes://shop", true, "`/no/account/token` is missing"),
             ("kubernetes://?server=a", true, "<namespace>"),
             ("kubernetes://api.example:6443?server=a", false, "<namespace>"),
             ("kubernetes://shop?server=http://a", false, "`https://`"),

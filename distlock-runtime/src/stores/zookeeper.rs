@@ -38,13 +38,19 @@ fn read(url: &str, settings: &Settings) -> Result<Ensemble, LockError> {
         return Err(invalid("url", "`zookeepers://` needs the feature `zookeeper-tls` of distlock"));
     }
     let (hosts, root) = parsed.location.split_once('/').unwrap_or((&parsed.location, ""));
+    if root.contains(',') {
+        return Err(invalid("url", "write the path once, behind the last server: `h1,h2,h3/path`"));
+    }
     let layout = Layout::new(&decoded(root)?)?;
     let seconds = parsed.parameters.get("session_timeout").map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
     let seconds = Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
     let seconds = seconds.ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
     let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
         None | Some("digest") => false,
-        Some("sasl") => true,
+        Some("sasl") if parsed.login.is_some() || settings.credentials.0.is_some() => true,
+        Some("sasl") => {
+            return Err(invalid("url", "`auth=sasl` needs `user:password@`, or the `credentials` callback"));
+        }
         Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
     };
     let target = Target::new("ZooKeeper", Host::list(hosts, PORT)?, is_tls, &parsed, settings)?;
@@ -68,6 +74,8 @@ mod tests {
             ("ZooKeeper://a:1,b/shop/locks/?session_timeout=90s", "ZooKeeper at a:1,b:2181 /shop/locks 90s"),
             ("zookeeper://a/x//y", "the path"),
             ("zookeeper://a/..", "the path"),
+            ("zookeeper://a/x,b/x", "behind the last server"),
+            ("zookeeper://a?auth=sasl", "`user:password@`"),
             ("zookeeper://a?session_timeout=5", "from 6"),
             ("zookeeper://a?session_timeout=1m", "from 6"),
             ("zookeeper://a?auth=kerberos", "`digest` or `sasl`"),

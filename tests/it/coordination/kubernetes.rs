@@ -108,6 +108,15 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
     release(hold(connect(url("shop", format!("cert={certificate}&key={key}"))).await.lock("by-certificate")).await)
         .await;
     is_refused(builder(cluster.url("default")), "a Role must grant").await;
+    cluster.create_namespace("weak").await;
+    let role = "/apis/rbac.authorization.k8s.io/v1/namespaces/weak/roles/distlock";
+    let mut weak = cluster.request("GET", role, None).await.unwrap();
+    weak["rules"][0]["verbs"] = json!(["get", "list", "create", "update", "delete"]);
+    cluster.request("PUT", role, Some(weak)).await.unwrap();
+    let lacks_patch = async || {
+        builder(cluster.url("weak")).build().await.is_err_and(|error| error.to_string().contains("cannot patch"))
+    };
+    eventually("the missing right to show", lacks_patch).await;
     std::fs::write(&file, ADMIN_TOKEN).unwrap();
     is_refused(builder(url("missing", format!("token_file={file}"))), "\"missing\" not found").await;
 }

@@ -79,10 +79,7 @@ pub(crate) async fn connect<C, F: Future<Output = Reply<C>>>(
             Err(_) => {}
         }
     }
-    let late =
-        || StoreError::transient(format!("{target} could not be connected to within {:?}", target.connect_timeout));
-    // What somebody has to fix says more than a server that is down.
-    Err(errors.into_iter().min_by_key(StoreError::is_transient).unwrap_or_else(late))
+    Err(target.unreachable(errors))
 }
 
 fn tls(target: &Target) -> Reply<Option<TlsConnector>> {
@@ -95,7 +92,12 @@ fn tls(target: &Target) -> Reply<Option<TlsConnector>> {
 
 /// Explains why there is no connection.
 fn unreachable(name: &str, why: &str) -> StoreError {
-    let text = format!("{name} could not be connected to ({why}){}", hint(why));
+    let fix = match why {
+        _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
+        _ if why.contains("handshake eof") => "; check whether this port has TLS",
+        _ => hint(why),
+    };
+    let text = format!("{name} could not be connected to ({why}){fix}");
     if why.to_ascii_lowercase().contains("certificate") {
         StoreError::permanent(text)
     } else {

@@ -1,6 +1,5 @@
 //! Who may hold a lock: the queue, readers and permits, as pure functions of a key's entries.
 
-use std::mem::discriminant;
 use std::time::Duration;
 
 use super::{Entry, State};
@@ -12,8 +11,8 @@ use crate::store::{LockMode, Refusal};
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
     let (mut first, mut limit, mut count) = (None, usize::MAX, 0);
     for mode in modes {
-        limit = limit.min(most_holders(mode));
-        if count >= limit || !are_alike(*first.get_or_insert(mode), mode) {
+        limit = limit.min(mode.most_holders());
+        if count >= limit || !first.get_or_insert(mode).is_like(mode) {
             break;
         }
         count += 1;
@@ -38,34 +37,15 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     }
     // One permit is enough for the next caller. A writer needs all readers to leave.
     let by_end = |holder: &&&(&Entry, Duration)| holder.1;
-    let is_alike = holders.iter().all(|(entry, _)| are_alike(entry.mode, mode));
+    let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
     let (holder, remaining) =
         if is_alike { holders.iter().min_by_key(by_end) } else { holders.iter().max_by_key(by_end) }?;
-    let name = match holders.len() - 1 {
-        0 => holder.owner.clone(),
-        1 => format!("{} and 1 other", holder.owner),
-        others => format!("{} and {others} others", holder.owner),
-    };
-    Some(Refusal::by(name, *remaining))
+    Some(Refusal::by_several(&holder.owner, holders.len() - 1, *remaining))
 }
 
 /// Whether callers of another mode share the lock. They may come and go without end.
 pub(super) fn is_shared_by_others<'a>(entries: impl IntoIterator<Item = &'a Entry>, mode: LockMode) -> bool {
-    entries
-        .into_iter()
-        .any(|entry| entry.state == State::Holds && entry.mode.is_shared() && !are_alike(entry.mode, mode))
-}
-
-fn are_alike(one: LockMode, other: LockMode) -> bool {
-    discriminant(&one) == discriminant(&other)
-}
-
-fn most_holders(mode: LockMode) -> usize {
-    match mode {
-        LockMode::Exclusive => 1,
-        LockMode::Read => usize::MAX,
-        LockMode::Permits(permits) => usize::try_from(permits).unwrap_or(usize::MAX),
-    }
+    entries.into_iter().any(|entry| entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode))
 }
 
 #[cfg(test)]

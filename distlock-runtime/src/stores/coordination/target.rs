@@ -99,7 +99,9 @@ impl Host {
             let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-:".contains(c));
             is_name.then(|| Host { name: name.to_owned(), port })
         };
-        let wrong = || invalid("url", "each server must be `host` or `host:port`, with commas between them");
+        let wrong = || {
+            invalid("url", "each server must be `host` or `host:port`, with commas between them, and without a path")
+        };
         text.split(',').map(host).collect::<Option<_>>().ok_or_else(wrong)
     }
 }
@@ -119,13 +121,42 @@ impl Target {
         let connect_timeout = *connect_timeout;
         let target = Target { store, hosts, is_tls, connect_timeout, credentials, login, files, certificates };
         let certificates = target.certificates()?;
-        if let Some(option) = certificates.option().filter(|_| !is_tls) {
-            let scheme = store.to_ascii_lowercase();
-            return Err(invalid(option, format!("the URL asks for no TLS; begin it with `{scheme}s://`")));
-        }
+        let scheme = store.to_ascii_lowercase();
+        let no_tls = |option| Err(invalid(option, format!("the URL asks for no TLS; begin it with `{scheme}s://`")));
+        let checked = certificates.option().filter(|_| !is_tls).map_or(Ok(()), no_tls);
         #[cfg(feature = "tls")]
-        certificates.check()?;
+        let checked = checked.and_then(|()| certificates.check());
+        checked.map_err(|error| target.in_terms_of_the_url(error))?;
         Ok(target)
+    }
+
+    fn in_terms_of_the_url(&self, error: LockError) -> LockError {
+        let ([roots, client, _], hint) = (&self.files, "files must be PEM, neither in base64 nor encrypted");
+        match error {
+            LockError::InvalidOption { option: "root_certificates", reason } if roots.is_some() => {
+                invalid("url", format!("`cacert`: {reason} ({hint})"))
+            }
+            LockError::InvalidOption { option: "client_certificate", reason } if client.is_some() => {
+                invalid("url", format!("`cert` and `key`: {reason} ({hint})"))
+            }
+            error => error,
+        }
+    }
+
+    /// Explains why no server was connected to. What somebody has to fix says more than a server that is down.
+    pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
+        if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
+            return errors.swap_remove(permanent);
+        }
+        let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
+        if errors.len() < self.hosts.len() {
+            reasons.push(format!(
+                "{self} did not answer within {:?}; a server without a quorum doesn't either",
+                self.connect_timeout
+            ));
+        }
+        reasons.sort();
+        StoreError::transient(reasons.join("; "))
     }
 
     /// Reads the files again, since they may have been rotated.

@@ -226,7 +226,7 @@ impl Failure {
                 StoreError::permanent(format!("{name} refused our client certificate, or wants one ({why})"))
             }
             Failure::Broken(why) => StoreError::transient(format!(
-                "{name} closed the connection ({why}); check whether it expects TLS or a client certificate"
+                "{name} closed the connection ({why}); check whether it expects TLS, or a client certificate from another authority"
             )),
             status @ Failure::Status { .. } => status.explain(name),
         }

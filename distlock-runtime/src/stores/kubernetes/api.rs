@@ -113,13 +113,15 @@ impl Api {
 
     /// The token of the callback, or else of the file.
     async fn read_token(&self) -> Reply<Option<String>> {
-        let unreadable = |error| StoreError::permanent(format!("the token file can't be read: {error}"));
+        let unreadable = |error| {
+            StoreError::permanent(format!("the file of `token_file`, or the pod's token, can't be read: {error}"))
+        };
         let token = match (self.target.credentials.fetch(self.target.connect_timeout).await?, &self.token_file) {
             (Some(credentials), _) => credentials.password,
             (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
             (None, None) => return Ok(None),
         };
-        Ok(Some(token.trim_start_matches('\u{feff}').trim().to_owned()))
+        Ok(Some(token.trim_start_matches('\u{feff}').trim().trim_start_matches("Bearer ").to_owned()))
     }
 
     fn cached_token(&self) -> MutexGuard<'_, Option<(String, Time)>> {
@@ -146,6 +148,9 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
     match status.as_u16() {
         401 => StoreError::permanent(format!("{text}; the token is wrong or has expired")),
+        403 if message.contains("system:anonymous") => {
+            StoreError::permanent(format!("{text}; no token was sent, so check `token_file`"))
+        }
         403 if message.contains("cannot") => {
             StoreError::permanent(format!("{text}; a Role must grant get, list, create, patch and delete on `leases`"))
         }

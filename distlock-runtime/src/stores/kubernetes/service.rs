@@ -71,7 +71,12 @@ impl Service for Kubernetes {
 
     async fn connect(&self) -> Reply<()> {
         self.0.connect().await?;
-        self.ping(self.0.target.connect_timeout).await
+        // A missing right would otherwise show only at the first renewal or release.
+        let time = self.0.target.connect_timeout;
+        for (method, body) in [(Method::GET, None), (Method::PATCH, Some(json!({}))), (Method::DELETE, None)] {
+            self.0.call(method, "/distlock-ping?dryRun=All", body, time).await?;
+        }
+        self.ping(time).await
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.

@@ -1,7 +1,6 @@
 //! The rules by which callers get a lock, without a clock and without waiting.
 
 use std::collections::HashMap;
-use std::mem::discriminant;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -204,7 +203,7 @@ impl State {
     }
 
     fn is_shared_by_others(&self, mode: LockMode) -> bool {
-        self.holders.iter().any(|holder| holder.mode.is_shared() && !are_alike(holder.mode, mode))
+        self.holders.iter().any(|holder| holder.mode.is_shared() && !holder.mode.is_like(mode))
     }
 
     /// Who keeps a caller from the lock: its holders, or the first in the queue.
@@ -213,19 +212,20 @@ impl State {
             return None;
         }
         let modes = self.holders.iter().map(|holder| holder.mode);
-        let alike = modes.clone().all(|mode| are_alike(mode, lock.mode));
-        let most = modes.map(most_holders).fold(most_holders(lock.mode), usize::min);
-        let (until, holder) = if alike && self.holders.len() < most {
+        let alike = modes.clone().all(|mode| mode.is_like(lock.mode));
+        let most = modes.map(LockMode::most_holders).fold(lock.mode.most_holders(), usize::min);
+        if alike && self.holders.len() < most {
             let first = self.queue.first().filter(|first| first.token != lock.token)?;
-            (first.until, format!("{}, which waits for it", first.owner))
-        } else {
-            // One permit is enough for the next caller. A writer needs all readers to leave.
-            let by_end = |holder: &&Caller| holder.until;
-            let holders = self.holders.iter();
-            let holder = if alike { holders.min_by_key(by_end) } else { holders.max_by_key(by_end) }?;
-            (holder.until, and_others(&holder.owner, self.holders.len() - 1))
-        };
-        Some(Refusal::by(holder, until.saturating_since(now)))
+            return Some(Refusal::by(
+                format!("{}, which waits for it", first.owner),
+                first.until.saturating_since(now),
+            ));
+        }
+        // One permit is enough for the next caller. A writer needs all readers to leave.
+        let by_end = |holder: &&Caller| holder.until;
+        let holders = self.holders.iter();
+        let holder = if alike { holders.min_by_key(by_end) } else { holders.max_by_key(by_end) }?;
+        Some(Refusal::by_several(&holder.owner, self.holders.len() - 1, holder.until.saturating_since(now)))
     }
 
     /// Makes a caller a holder, and says whether others wait.
@@ -248,26 +248,5 @@ fn keep(callers: &mut Vec<Caller>, lock: &Lock<'_>, until: Time, waker: Weak<Ato
     match callers.iter_mut().find(|known| known.token == lock.token) {
         Some(known) => *known = caller,
         None => callers.push(caller),
-    }
-}
-
-/// Whether two modes may hold a lock together, if it has room.
-fn are_alike(one: LockMode, other: LockMode) -> bool {
-    discriminant(&one) == discriminant(&other)
-}
-
-fn most_holders(mode: LockMode) -> usize {
-    match mode {
-        LockMode::Exclusive => 1,
-        LockMode::Read => usize::MAX,
-        LockMode::Permits(permits) => usize::try_from(permits).unwrap_or(usize::MAX),
-    }
-}
-
-fn and_others(holder: &str, others: usize) -> String {
-    match others {
-        0 => holder.to_owned(),
-        1 => format!("{holder} and 1 other"),
-        _ => format!("{holder} and {others} others"),
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tracing::warn;
 use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
 
 use super::errors::explain;
@@ -89,7 +90,7 @@ impl Ensemble {
                 Err(error) => return Err(error),
             }
         }
-        Err(errors.pop().unwrap_or_else(|| StoreError::permanent("the URL has no server")))
+        Err(self.target.unreachable(errors))
     }
 
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
@@ -141,6 +142,10 @@ impl Ensemble {
     }
 
     fn set_session(&self, client: Option<&Client>) {
+        let (asked, new) = (self.session_timeout, client.filter(|client| client.session_id().0 != self.session_id()));
+        if let Some(granted) = new.map(Client::session_timeout).filter(|granted| *granted < asked) {
+            warn!(target: "distlock", ?asked, ?granted, "ZooKeeper grants a shorter session, which limits `ttl`; raise its `maxSessionTimeout`, or lower `?session_timeout=`");
+        }
         *self.session() = client.map(|client| (client.session().clone(), Time::now()));
         self.session_id.store(client.map_or(0, |client| client.session_id().0), Ordering::Release);
     }

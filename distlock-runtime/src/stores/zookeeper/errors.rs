@@ -11,14 +11,15 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
         Error::UnexpectedError(why) if why.starts_with("BUG") => {
             return StoreError::interrupted(format!("the connection to {name} was closed"));
         }
-        Error::NoAuth => {
-            StoreError::permanent(format!("{text}; check the login, and that the ACL of the root gives it all rights"))
-        }
+        Error::NoAuth => StoreError::permanent(format!(
+            "{text}; check the login: a znode below the root belongs to another identity"
+        )),
         Error::AuthFailed => StoreError::permanent(format!("{text}; check the user, the password and `auth`")),
+        Error::InvalidAcl => StoreError::permanent(format!(
+            "{text}; the server has accepted no login; check `auth`, and its `authProvider`"
+        )),
         Error::Unimplemented => StoreError::permanent(format!("{text}; distlock needs ZooKeeper 3.6 or later")),
-        Error::BadArguments(_) | Error::InvalidAcl | Error::QuotaExceeded | Error::NoChildrenForEphemerals => {
-            StoreError::permanent(text)
-        }
+        Error::BadArguments(_) | Error::QuotaExceeded | Error::NoChildrenForEphemerals => StoreError::permanent(text),
         Error::Throttled
         | Error::NotReadOnly
         | Error::NoNode
