@@ -53,6 +53,11 @@ impl Nodes<'_> {
         Ok(View { nodes, result, shell })
     }
 
+    /// Whether the server knows of a result, expired or not.
+    pub(super) async fn has_result(&self) -> Result<bool, Error> {
+        Ok(self.session.client.check_stat(&self.layout.result(self.lock.key).1).await?.is_some())
+    }
+
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
         for chunk in paths.chunks(CHUNK) {

@@ -124,15 +124,19 @@ impl Service for ZooKeeper {
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        // A multi can't test that a result is missing.
-        if !lock.idempotent {
-            let connection = self.connection(lock.timeout).await?;
-            let nodes = self.nodes(&connection, lock);
-            if let Some(node) = write(&connection, lock, Some(entry), nodes.create_first(entry)).await? {
-                return Ok(First::Created(node));
-            }
+        let connection = self.connection(lock.timeout).await?;
+        let nodes = self.nodes(&connection, lock);
+        let has_result =
+            async || Ok::<_, StoreError>(lock.idempotent && send(&connection, lock.timeout, nodes.has_result()).await?);
+        // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
+        let may_create = !has_result().await.map_err(StoreError::nothing_done)?;
+        let created =
+            if may_create { write(&connection, lock, Some(entry), nodes.create_first(entry)).await? } else { None };
+        match created {
+            Some(node) if !has_result().await.map_err(StoreError::after_unanswered)? => Ok(First::Created(node)),
+            Some(_) => self.read(lock).await.map(First::Found).map_err(StoreError::after_unanswered),
+            None => self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done),
         }
-        self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done)
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
