@@ -17,7 +17,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     title: "An outage of 10 s",
     about: "1,000 calls a second on distinct keys, each with 50 ms of work, for 28 s. After 3 s, the server is frozen or killed. A call is bad if it \
             fails or takes a second. Log lines are those from INFO up. etcd and ZooKeeper have three servers, and all are hit; they are back when all serve again. \
-            Kubernetes gets 100 calls a second without `idempotent`, and its API server is hit.",
+            ZooKeeper gets 250 calls a second: three new JVMs on two cores don't bear 1,000. Kubernetes gets 100 without `idempotent`, and its API server is hit.",
     columns: &[
         "last bad call, s after the return",
         "bad calls from 2 s after it",
@@ -63,13 +63,17 @@ async fn run(case: &str) -> String {
     let store = Store::start(case).await;
     store.connect().await.install().unwrap();
     let (mut tasks, mut calls) = (Vec::new(), Vec::new());
+    let rate = match store {
+        Store::Kubernetes(_) => 100.0,
+        Store::ZooKeeper(_) => 250.0,
+        _ => 1_000.0,
+    };
     let (is_lease, work) = (matches!(store, Store::Kubernetes(_)), Duration::from_millis(50));
     let call = |due: Instant| async move {
         let outcome = if is_lease { lock_only(fastrand::u64(..), work).await } else { pay_any(work).await };
         Call { due, error: outcome.err(), took: due.elapsed() }
     };
-    let load =
-        open_loop(if is_lease { 100.0 } else { 1_000.0 }, seconds(28), |due| tasks.push(tokio::spawn(call(due))));
+    let load = open_loop(rate, seconds(28), |due| tasks.push(tokio::spawn(call(due))));
     let ((), back) = tokio::join!(load, outage(&store, case.ends_with("frozen")));
     for task in tasks {
         calls.push(task.await.unwrap());
