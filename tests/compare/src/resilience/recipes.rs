@@ -66,7 +66,7 @@ impl Contender {
     async fn cycle(&self, key: &str) {
         match self {
             Contender::Distlock(locks) => {
-                locks.lock(key).wait(seconds(10)).run(async { Ok::<_, LockError>(()) }).await.unwrap()
+                locks.lock(key).wait(seconds(10)).run(async { Ok::<_, LockError>(()) }).await.unwrap();
             }
             Contender::Etcd(client, lease) => {
                 let mut client = client.clone();

@@ -84,7 +84,9 @@ pub(crate) fn play(arguments: &[String]) {
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
     // So does the reactor of the ZooKeeper client, which also has a thread.
-    async_io::block_on(async_io::Timer::after(Duration::from_millis(1)));
+    if orders.locks.starts_with("zookeeper") {
+        drop(async_io::Async::<std::os::unix::net::UnixStream>::pair());
+    }
     let before = leaks::Held::now();
     let runtime = runtime();
     let mut wrong = runtime.block_on(work(orders));
