@@ -110,6 +110,7 @@ impl Ensemble {
         }
     }
 
+    #[cfg_attr(not(feature = "zookeeper-tls"), allow(clippy::unnecessary_wraps))]
     fn connector(&self, login: Option<&(String, String)>) -> Reply<Connector> {
         let connector =
             Client::connector().with_fail_eagerly().with_detached().with_session_timeout(self.session_timeout);
