@@ -9,7 +9,7 @@ tests![
     fifo(Queue),
     fifo_across_modes(Queue, Shared),
     fifo_for_permits(Queue, Shared),
-    stalled_waiter_keeps_its_position(Queue),
+    stalled_waiter_keeps_its_position(Queue, Shared),
     local_fifo,
     long_hold_is_not_handed_over,
     local_fifo_across_modes(Queue, Shared),
@@ -76,7 +76,8 @@ async fn fifo_for_permits(cx: &Context) {
 
 async fn stalled_waiter_keeps_its_position(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    let holder = hold(cx.other.lock("k")).await;
+    // PostgreSQL removes no silent waiter while the lock is held exclusively.
+    let holder = hold(Read.of(cx.other.lock("k"))).await;
     let mut first = hold(locks.lock("k").wait(LONG)).boxed();
     poll_until(&mut first, spy.until_queued("k")).await;
     let second = waiter(cx.locks.lock("k")).await;
