@@ -79,8 +79,13 @@ async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     let gets = async |key| connect(cluster.url("jobs")).await.lock(key).acquire().await.is_ok();
     eventually("a takeover", async || gets("nightly").await).await;
     assert!(!gets("held").await);
-    let _sweeps = connect(cluster.url("jobs")).await;
-    eventually("the sweep", async || lease(cluster, "jobs", "left").await.is_none()).await;
+    // A lock manager sweeps when it starts, and spares a Lease in the second of its end.
+    let is_swept = async || {
+        let _sweeps = connect(cluster.url("jobs")).await;
+        tokio::time::sleep(Duration::from_millis(500)).await; // The sweep runs in the background.
+        lease(cluster, "jobs", "left").await.is_none()
+    };
+    eventually("the sweep", is_swept).await;
     assert!(lease(cluster, "jobs", "held").await.is_some() && lease(cluster, "jobs", "foreign").await.is_some());
 }
 
