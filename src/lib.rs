@@ -35,6 +35,9 @@
 //! | keep a late writer from overwriting newer data | [`FencingToken`] |
 //! | see whether the lock is still held | [`Lease`] |
 //! | let several calls hold the lock | [`Mode`], [`LockRequest::permits`] |
+//! | see who holds a lock, or take it from its holder | [`LockManager::status`], [`LockManager::list`], [`LockManager::revoke`] |
+//! | elect a leader | [`LockRequest::lead`] |
+//! | check the store's settings | [`LockManager::diagnose`] |
 //! | be told of everything that happens to locks | [`LockManagerBuilder::listener`] |
 //! | keep locks somewhere else | [`store`] |
 //!
@@ -58,9 +61,9 @@
 
 pub use distlock_macros::distributed_lock;
 pub use distlock_runtime::{
-    Backoff, Credentials, DetachableRequest, FencingToken, Key, Lease, LockError, LockEvent, LockEventKind, LockGuard,
-    LockManager, LockManagerBuilder, LockRequest, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, ServerCheck,
-    store,
+    Backoff, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease, LockError, LockEvent,
+    LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest, LockStatus, LostReason,
+    MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity, Waiter, store,
 };
 
 #[cfg(feature = "conformance")]
@@ -131,6 +134,7 @@ mod documents {
         Etcd: "docs/guides/etcd.md",
         Kubernetes: "docs/guides/kubernetes.md",
         ZooKeeper: "docs/guides/zookeeper.md",
+        Leaders: "docs/guides/leaders.md",
         Monitoring: "docs/guides/monitoring.md",
         Outages: "docs/guides/outages.md",
         Payments: "docs/guides/payments.md",

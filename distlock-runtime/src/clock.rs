@@ -75,6 +75,21 @@ pub(crate) fn unix_micros() -> u64 {
     u64::try_from(time.as_micros()).unwrap_or_default()
 }
 
+/// Milliseconds since 1970 by the wall clock, to show to people.
+pub(crate) fn unix_millis() -> u64 {
+    unix_micros() / 1_000
+}
+
+pub(crate) fn wall_time() -> SystemTime {
+    UNIX_EPOCH + Duration::from_micros(unix_micros())
+}
+
+/// Reads a stored time. 0 stands for an unknown one.
+pub(crate) fn from_unix_millis(millis: u64) -> Option<SystemTime> {
+    // Other programs may have written anything, and dates after the year 9999 can't be shown.
+    (1..253_402_300_800_000).contains(&millis).then(|| UNIX_EPOCH + Duration::from_millis(millis))
+}
+
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

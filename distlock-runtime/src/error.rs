@@ -157,6 +157,8 @@ pub enum LostReason {
     Shutdown,
     /// The lock was released normally. You see this if you use a `Lease` after the release.
     Released,
+    /// Somebody has [revoked](crate::LockManager::revoke) the lock.
+    Revoked,
 }
 
 /// Refuses the value of an option.

@@ -7,6 +7,7 @@ mod context;
 mod failures;
 mod listener;
 mod mistakes;
+mod revocation;
 #[cfg(feature = "metrics")]
 mod meters;
 
@@ -21,6 +22,7 @@ pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, setting_ignored};
+pub(crate) use self::revocation::revoked;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::token::Token;
@@ -196,6 +198,13 @@ impl Reporter<'_> {
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
         self.tell(Event::Lost { reason, held_for });
         event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+    }
+
+    /// Every deployment stops a leader, so that is no error.
+    pub(crate) fn leader_stopped(self, held_for: Duration) {
+        self.tell(Event::Lost { reason: LostReason::Shutdown, held_for });
+        let text = "the leader didn't return before the deadline of the shutdown; have it await `lease.stopping()`";
+        event!(warn, self, "lost", { reason = ?LostReason::Shutdown, ?held_for, }, "{text}");
     }
 
     /// The lock isn't held any more, whatever became of it.

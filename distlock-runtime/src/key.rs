@@ -190,6 +190,11 @@ pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
+/// Undoes [`encode_hash_tag`].
+pub(crate) fn decode_hash_tag(tag: &str) -> String {
+    tag.replace("%7D", "}").replace("%25", "%")
+}
+
 /// What is wrong with a key. Of a long one this keeps the beginning: it may have come from a request of any size.
 fn invalid(mut key: String, reason: impl Into<String>) -> LockError {
     if let Some((end, _)) = key.char_indices().nth(64) {

@@ -3,6 +3,7 @@
 mod phase;
 mod nesting;
 mod retention;
+mod stopping;
 mod timing;
 mod watchdog;
 mod thread;
@@ -84,7 +85,9 @@ struct Inner {
     lost_at: AtomicU64,
     /// Which of the keys was lost first.
     lost_key: AtomicUsize,
+    /// Notified of the loss, and of the beginning of a shutdown.
     lost: Notify,
+    stop: stopping::Stop,
     /// Whom to wake if the lock is lost while the function waits for something.
     body: Mutex<Option<Waker>>,
     /// The calls that use this lease. They are woken when it ends, since another task may poll them by then.
@@ -124,6 +127,7 @@ impl Lease {
             lost_at: AtomicU64::new(0),
             lost_key: AtomicUsize::new(0),
             lost: Notify::new(),
+            stop: stopping::Stop::default(),
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             progress: Mutex::default(),
             body: Mutex::default(),
@@ -281,6 +285,7 @@ impl Lease {
         match self.0.state.change(|phase| matches!(phase, Phase::Until(_)).then_some(Phase::Ended)) {
             Ok(Phase::Until(deadline)) => {
                 self.wake_nested();
+                self.wake_stopping();
                 Ok(deadline.saturating_since(now))
             }
             Err(Phase::Lost(reason)) => Err(reason),
@@ -305,7 +310,11 @@ impl Lease {
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.store(Time::now().as_nanos(), Ordering::Relaxed);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the caller must still wake.
-        let _ = events::contained(|| self.acquisition().reporter().lost(reason, self.held_for()));
+        let (reporter, leads) = (self.acquisition().reporter(), self.request().terms.leads);
+        let _ = events::contained(|| match reason {
+            LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
+            _ => reporter.lost(reason, self.held_for()),
+        });
         self.wake_body();
         self.wake_nested();
         self.0.lost.notify_waiters();

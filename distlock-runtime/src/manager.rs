@@ -1,6 +1,9 @@
 pub(crate) mod scope;
 mod builder;
 mod health;
+mod operator;
+mod diagnose;
+mod lead;
 mod source;
 mod settings;
 mod request;
@@ -17,6 +20,7 @@ pub use self::builder::LockManagerBuilder;
 #[cfg(feature = "idempotent")]
 pub use self::idempotent::IdempotentRequest;
 pub use self::on_drop::{DetachableRequest, OnDrop};
+pub use self::operator::LockList;
 pub use self::request::LockRequest;
 use crate::LockError;
 use crate::call::Engine;
@@ -182,7 +186,7 @@ impl LockManager {
     /// Ends the lock manager. New calls and waiting calls fail with [`LockError::ShuttingDown`]. Functions that hold a lock may
     /// go on for the time of `deadline`. Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
     ///
-    /// Until then, a running function with `on_drop = finish` can still take further locks.
+    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. Until the deadline, a running function with `on_drop = finish` can still take further locks.
     ///
     /// These count as running functions, too: a guard, a dropped call with `on_drop = finish`, and a closure of
     /// [`Lease::spawn_blocking`](crate::Lease::spawn_blocking). Functions with `on_lost = finish` aren't stopped,

@@ -1,13 +1,20 @@
 mod release;
+mod terms;
 
 use std::time::Duration;
 
 pub use self::release::Release;
+pub(crate) use self::terms::{Defaults, Terms};
+use crate::error::invalid;
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
 
+/// A century.
+const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
 /// What is asked of one lock. What is not set comes from the manager.
 #[derive(Clone, Copy, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
 pub struct Options {
     ttl: Option<Duration>,
     retry: Option<u32>,
@@ -22,6 +29,7 @@ pub struct Options {
     mode: Option<Mode>,
     permits: Option<u32>,
     idempotent: Option<Duration>,
+    leads: bool,
 }
 
 /// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or `mode = write`.
@@ -92,6 +100,7 @@ impl Options {
             mode: None,
             permits: None,
             idempotent: None,
+            leads: false,
         }
     }
 
@@ -186,6 +195,14 @@ impl Options {
         self
     }
 
+    /// The same for a leader, which waits without a deadline.
+    pub(crate) fn leading(self) -> Result<Options, LockError> {
+        match self.wait.map(|_| "wait").or(self.retry.map(|_| "retry")) {
+            Some(option) => Err(invalid(option, "`lead` waits without a deadline; leave it out")),
+            None => Ok(Options { leads: true, ..self }),
+        }
+    }
+
     fn lock_mode(&self) -> Result<LockMode, LockError> {
         let invalid = |option, reason| Err(LockError::InvalidOption { option, reason });
         let mode = match (self.mode, self.permits) {
@@ -234,7 +251,7 @@ impl Options {
             ttl,
             retry: self.retry.unwrap_or(defaults.retry),
             backoff: self.backoff.unwrap_or(defaults.backoff),
-            wait: self.wait,
+            wait: if self.leads { Some(NO_DEADLINE) } else { self.wait },
             wait_retry: self.retry,
             fencing_token: self.fencing_token,
             reentrant: !self.not_reentrant,
@@ -243,101 +260,9 @@ impl Options {
             on_lost: self.on_lost,
             release: self.release.unwrap_or(defaults.release),
             idempotent: self.idempotent,
+            leads: self.leads,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })
-    }
-}
-
-/// The manager's values for what a call does not set.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Defaults {
-    pub(crate) ttl: Duration,
-    pub(crate) retry: u32,
-    pub(crate) backoff: Backoff,
-    pub(crate) release: Release,
-    pub(crate) command_timeout: Duration,
-    pub(crate) max_waiters: usize,
-}
-
-impl Defaults {
-    pub(crate) fn check(&self) -> Result<(), LockError> {
-        check_ttl(self.ttl)?;
-        check_timeout("command_timeout", self.command_timeout)
-    }
-}
-
-impl Default for Defaults {
-    fn default() -> Defaults {
-        Defaults {
-            ttl: Duration::from_secs(30),
-            retry: 0,
-            backoff: Backoff::default(),
-            release: Release::default(),
-            command_timeout: Duration::from_secs(1),
-            max_waiters: 250_000,
-        }
-    }
-}
-
-/// What holds for one lock: every option has its value, and every value is within its limits.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Terms {
-    pub(crate) mode: LockMode,
-    pub(crate) ttl: Duration,
-    pub(crate) retry: u32,
-    pub(crate) backoff: Backoff,
-    pub(crate) wait: Option<Duration>,
-    /// The retries that the call itself asks for. The manager's default is for those who don't wait.
-    pub(crate) wait_retry: Option<u32>,
-    pub(crate) fencing_token: bool,
-    pub(crate) reentrant: bool,
-    pub(crate) watchdog: bool,
-    pub(crate) max_hold: Option<Duration>,
-    pub(crate) on_lost: OnLost,
-    pub(crate) release: Release,
-    /// For how long the result is kept, if it's saved.
-    pub(crate) idempotent: Option<Duration>,
-    /// Never more than a third of the ttl, so that a lost answer leaves time for another try.
-    pub(crate) command_timeout: Duration,
-}
-
-impl Terms {
-    /// The terms of a call that will not be made.
-    pub(crate) fn nothing() -> Terms {
-        Terms {
-            mode: LockMode::Exclusive,
-            ttl: Duration::ZERO,
-            retry: 0,
-            backoff: Backoff::default(),
-            wait: None,
-            wait_retry: None,
-            fencing_token: false,
-            reentrant: true,
-            watchdog: false,
-            max_hold: None,
-            on_lost: OnLost::Cancel,
-            release: Release::Confirmed,
-            idempotent: None,
-            command_timeout: Duration::ZERO,
-        }
-    }
-
-    /// For how long to wait for another call of the same task, which is as long as for anybody else.
-    pub(crate) fn patience_with_others(&self) -> Duration {
-        match self.wait {
-            Some(wait) => self.patience(wait),
-            None => Terms { wait_retry: Some(self.retry), ..*self }.patience(Duration::MAX),
-        }
-    }
-
-    /// How long to wait in the queue: at most for `wait`, and no longer than the attempts of `retry` would take.
-    pub(crate) fn patience(&self, wait: Duration) -> Duration {
-        let Some(retry) = self.wait_retry else { return wait };
-        let mut pauses = self.backoff.pauses();
-        // By then the pauses have long reached their longest.
-        let single = retry.min(1_000);
-        let sum = (0..single).map(|_| pauses.next(None)).fold(Duration::ZERO, Duration::saturating_add);
-        wait.min(sum.saturating_add(pauses.next(None).saturating_mul(retry - single)))
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::identity::Fingerprint;
 pub(crate) use self::identity::{Identity, ResultType};
+use crate::clock::unix_millis;
 use crate::events::{CallContext, Reporter};
 use crate::key::{Key, Keys};
 use crate::options::Terms;
@@ -118,7 +119,16 @@ impl Acquisition {
 
     /// One that waits in the store's queue.
     pub(crate) fn waiting(request: Arc<Request>) -> Acquisition {
-        Acquisition { request, token: Token::new(true), others: Vec::new(), result: None }
+        let mut acquisition = Acquisition { request, token: Token::new(true), others: Vec::new(), result: None };
+        acquisition.note_time();
+        acquisition
+    }
+
+    /// Notes that the store is asked now. It must have nothing of this acquisition, except for locks that were acquired one after the other.
+    pub(crate) fn note_time(&mut self) {
+        if self.others.is_empty() {
+            self.token.asked_at = unix_millis();
+        }
     }
 
     /// The same, with a result to save.
@@ -161,6 +171,7 @@ impl Acquisition {
         };
         let lock = |key, token: &'a Token| Lock {
             waits: token.waits,
+            asked_at: token.asked_at,
             asked_before,
             save: save(key),
             ..self.request.lock(key, token.as_str(), timeout)

@@ -74,10 +74,13 @@
 //! # Ok(()) }
 //! ```
 
+mod answers;
 mod error;
+mod finding;
 mod forward;
 mod lock;
 mod simple;
+mod status;
 
 use std::fmt;
 use std::future::{pending, ready};
@@ -85,9 +88,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use self::answers::{Acquired, Grant, Refusal, Released, Renewed, WaitEvent};
 pub use self::error::StoreError;
+pub use self::finding::{Finding, Severity};
 pub use self::lock::{Lock, LockMode, Save};
 pub use self::simple::{each, one_by_one};
+pub(crate) use self::status::paged;
+pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
 use crate::FencingToken;
 
 /// Keeps locks: in Redis, PostgreSQL, etcd, ZooKeeper or Kubernetes, or in the memory of this process.
@@ -231,6 +238,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Box::pin(ready(Err(no_results())))
     }
 
+    /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result. It changes nothing. By default, this fails.
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        let _ = lock;
+        Box::pin(ready(Err(lacks("status"))))
+    }
+
+    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any order. No request keeps the server busy for
+    /// long, and each takes at most `timeout`. By default, this fails.
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let _ = (prefix, timeout);
+        paged((), |()| ready(Err(lacks("list"))))
+    }
+
+    /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no lease. By default, this fails.
+    ///
+    /// From then on, [`renew`](Self::renew) answers these holders with [`StoreError::revoked`]. They can still release their locks and
+    /// save their results, since nobody else has had the lock.
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        let _ = lock;
+        Box::pin(ready(Err(lacks("revoke"))))
+    }
+
+    /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there are no findings.
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        let _ = timeout;
+        Box::pin(ready(Vec::new()))
+    }
+
     /// Runs on the lock manager's runtime for as long as the lock manager exists, for what a store does in the background. If the store
     /// learns that a lock was lost, it calls `lost` with the token. Otherwise the next renewal notices.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
@@ -243,6 +278,10 @@ pub(crate) const LONGEST_RESULT: usize = 1 << 20;
 
 fn no_results() -> StoreError {
     StoreError::permanent("this store saves no results")
+}
+
+fn lacks(method: &str) -> StoreError {
+    StoreError::permanent(format!("this store doesn't implement `Store::{method}`"))
 }
 
 /// The future that a store returns. It is boxed, so that a URL can choose the store.
@@ -272,87 +311,6 @@ impl Shard {
     pub const fn new(id: u64, max_in_flight: usize) -> Shard {
         Shard { id, max_in_flight }
     }
-}
-
-/// What came of an attempt to acquire locks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Acquired {
-    /// All locks are ours.
-    Granted(Grant),
-    /// Somebody else holds one of them, and none is ours.
-    Refused(Refusal),
-    /// The work was done before, and this is its saved result. No lock is ours.
-    Done(String),
-}
-
-/// A lock that was acquired.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Grant {
-    /// The fencing token, if the lock is [`fenced`](Lock::fenced). Make it with [`FencingToken::new`] from a counter that you keep after the
-    /// lock has ended. Each grant adds at least [`FencingToken::STEP`], also if a caller repeats its `acquire` with the same token.
-    pub fencing_token: Option<FencingToken>,
-    /// Whether callers of other processes may wait in the store's queue. Then this process soon returns the lock to the store. Otherwise, it
-    /// passes the lock on to more of its own callers first. Only [`Store::wait`] needs this: a store without a queue answers `false`.
-    pub contended: bool,
-}
-
-/// Who keeps a caller from a lock.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// The place of the lock among those that were asked for.
-    pub index: usize,
-    /// The name of the holder.
-    pub holder: String,
-    /// How long the holder's lease lasts without a renewal.
-    pub remaining: Duration,
-    /// Whether a part of the attempt may still be there or on its way, so that it has to be released.
-    pub unsettled: bool,
-}
-
-impl Refusal {
-    /// Names the holder of a lock. Nothing of the attempt is left.
-    pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
-        Refusal { index: 0, holder: holder.into(), remaining, unsettled: false }
-    }
-
-    /// Names one of several holders, and counts the others.
-    pub(crate) fn by_several(holder: &str, others: usize, remaining: Duration) -> Refusal {
-        match others {
-            0 => Refusal::by(holder, remaining),
-            1 => Refusal::by(format!("{holder} and 1 other"), remaining),
-            _ => Refusal::by(format!("{holder} and {others} others"), remaining),
-        }
-    }
-}
-
-/// What happens while a caller waits for a lock.
-#[derive(Clone, Copy, Debug)]
-pub enum WaitEvent<'a> {
-    /// The store asks for the lock now. If the answer is a grant, the lease counts from here.
-    Asking,
-    /// Somebody else holds the lock.
-    Refused(&'a Refusal),
-    /// The store couldn't ask, and will try again.
-    Failed(&'a StoreError),
-}
-
-/// What came of a renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewed {
-    /// The lease started again.
-    Extended,
-    /// The lock isn't ours any more.
-    Lost,
-}
-
-/// What came of a release.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Released {
-    /// Whether the lock was ours until now.
-    pub held: bool,
-    /// Whether nothing can bring the lock back. Otherwise, a request may still be on its way, and distlock releases the lock again after
-    /// a while. A store that can't tell says the same as for [`held`](Self::held).
-    pub settled: bool,
 }
 
 /// An option of a lock that a store doesn't support.

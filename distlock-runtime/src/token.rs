@@ -11,13 +11,15 @@ pub(crate) struct Token {
     text: [u8; 36],
     /// Whether this acquisition waits in the store's queue, or has waited there.
     pub(crate) waits: bool,
+    /// See `Lock::asked_at`.
+    pub(crate) asked_at: u64,
 }
 
 impl Token {
     pub(crate) fn new(waits: bool) -> Token {
         let mut text = [0; 36];
         task::uuid().hyphenated().encode_lower(&mut text);
-        Token { text, waits }
+        Token { text, waits, asked_at: 0 }
     }
 
     pub(crate) fn as_str(&self) -> &str {

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
-    WaitEvent,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
+    Store, StoreError, Unsupported, WaitEvent,
 };
 use tokio::sync::watch;
 
@@ -231,6 +232,22 @@ impl Store for Spy {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { self.send("forget", self.inner.forget(lock)).await? })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        self.inner.status(lock)
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.inner.list(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        self.inner.revoke(lock)
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        self.inner.diagnose(timeout)
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {

@@ -14,6 +14,8 @@ macro_rules! store_tests {
             locks::exclusive_lock_excludes_every_mode,
             locks::readers_admit_only_readers,
             locks::held_permits_count,
+            locks::old_holders_are_listed,
+            locks::revoked_holders_still_exclude,
             locks::fencing_tokens_keep_rising,
         );
     };

@@ -94,6 +94,9 @@ impl Claim {
 
     async fn ask_once(&mut self, timeout: Duration, next_try: Option<Duration>) -> Result<Lease, Refused> {
         let was_unsettled = std::mem::replace(&mut self.is_unsettled, true);
+        if !was_unsettled {
+            self.acquisition.note_time();
+        }
         let sent = Time::now();
         let mut locks = self.acquisition.locks(timeout);
         locks.iter_mut().for_each(|lock| lock.next_try = next_try);

@@ -32,14 +32,14 @@ pub(crate) struct Engine {
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) queues: Arc<LocalQueues>,
-    pub(super) defaults: Defaults,
+    pub(crate) defaults: Defaults,
     /// The calls that wait for a lock or for the store.
     waiters: Gauge,
     /// The calls that poll for a saved result.
     pub(super) result_pollers: Gauge,
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
-    shown_keys: ShownKeys,
+    pub(crate) shown_keys: ShownKeys,
     is_closing: AtomicBool,
     /// How many calls are acquiring, holding or releasing.
     calls: AtomicUsize,

@@ -94,6 +94,30 @@ pub(super) fn is_finishing(engine: u64) -> bool {
     FINISHING.try_with(|()| ()).is_ok() && find(engine, Lease::is_held).is_some()
 }
 
+impl Lease {
+    /// Returns the lease of the innermost locked function or [`run`](crate::LockRequest::run) that calls this. Returns `None` outside of
+    /// one, and in a task that it has spawned.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{Lease, LockError, LockManager};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let token = async { Ok::<_, LockError>(Lease::current().and_then(|lease| lease.fencing_token())) };
+    /// assert!(locks.lock("order:42").fencing_token(true).run(token).await?.is_some());
+    /// assert!(Lease::current().is_none());
+    /// # Ok(()) }
+    /// ```
+    pub fn current() -> Option<Lease> {
+        let innermost = |frames: &Vec<Frame>| {
+            frames.last().filter(|frame| frame.task == task::try_id()).map(|frame| frame.lease.clone())
+        };
+        FRAMES.try_with(|frames| innermost(&frames.borrow())).ok().flatten()
+    }
+}
+
 /// The locks that the calling task holds, each once, from the outermost to the innermost.
 #[cfg(feature = "test-util")]
 pub(crate) fn held() -> Vec<(String, LockMode)> {

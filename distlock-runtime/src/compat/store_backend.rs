@@ -145,9 +145,12 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(async move {
             let answers = Answers::new(entries);
             self.store.renew(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
-            let renewed =
-                |answer| if answer == store::Renewed::Extended { Renewed::Extended } else { Renewed::NotHeld };
-            answers.in_order().map(|answer| answer.map(renewed)).collect()
+            let renewed = |answer: Result<_, StoreError>| match answer {
+                Ok(store::Renewed::Extended) => Ok(Renewed::Extended),
+                Err(error) if !error.is_revoked() => Err(error),
+                _ => Ok(Renewed::NotHeld),
+            };
+            answers.in_order().map(renewed).collect()
         })
     }
 

@@ -105,6 +105,7 @@ fn word(reason: LostReason) -> &'static str {
         LostReason::Expired => "expired",
         LostReason::HeldTooLong => "held_too_long",
         LostReason::Shutdown => "shutdown",
+        LostReason::Revoked => "revoked",
         LostReason::Released => "released",
     }
 }

@@ -59,7 +59,7 @@ impl Releases {
         let (store, acquisition) = (&*self.shared.store, leftover.acquisition.clone());
         let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
         let subject = acquisition.reporter();
-        let is_shutting_down = self.shared.lock().is_shutting_down;
+        let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
         let was_held = match save(store, &acquisition, leftover.is_late()).await {
             Ok(is_saved) => is_saved,
             Err(failed) if failed.is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now())) => {

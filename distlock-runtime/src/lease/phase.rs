@@ -22,7 +22,8 @@ const GONE: u64 = 1;
 const EXPIRED: u64 = 2;
 const HELD_TOO_LONG: u64 = 3;
 const SHUTDOWN: u64 = 4;
-const ENDED: u64 = 5;
+const REVOKED: u64 = 5;
+const ENDED: u64 = 6;
 
 impl AtomicPhase {
     pub(super) fn new(phase: Phase) -> AtomicPhase {
@@ -50,6 +51,7 @@ impl Phase {
             Phase::Lost(LostReason::Expired) => EXPIRED,
             Phase::Lost(LostReason::HeldTooLong) => HELD_TOO_LONG,
             Phase::Lost(LostReason::Shutdown) => SHUTDOWN,
+            Phase::Lost(LostReason::Revoked) => REVOKED,
         }
     }
 
@@ -59,6 +61,7 @@ impl Phase {
             EXPIRED => Phase::Lost(LostReason::Expired),
             HELD_TOO_LONG => Phase::Lost(LostReason::HeldTooLong),
             SHUTDOWN => Phase::Lost(LostReason::Shutdown),
+            REVOKED => Phase::Lost(LostReason::Revoked),
             ENDED => Phase::Ended,
             deadline => Phase::Until(Time::from_nanos(deadline)),
         }

@@ -61,6 +61,10 @@ impl Renewals {
 
     /// Takes in the answer for one lock. A lease with several locks is extended when all of them are.
     fn answered(&self, renewal: &Renewal, key: usize, answer: Result<Renewed, StoreError>) {
+        let (answer, reason) = match answer {
+            Err(error) if error.is_revoked() => (Ok(Renewed::Lost), LostReason::Revoked),
+            answer => (answer, LostReason::Gone),
+        };
         if let Some(key) = renewal.lease.request().keys.iter().nth(key) {
             self.shared.admission.breaker.record_key(key, answer.as_ref().err());
         }
@@ -76,10 +80,10 @@ impl Renewals {
         match answer {
             // The call may have handed the lock over while this renewal was in flight.
             Ok(Renewed::Lost) if lease.has_ended() && lease.request().terms.wait.is_some() => {
-                self.shared.lose(lease.token());
+                self.shared.lose(lease.token(), reason);
             }
             // Another lock of the lease may have had its answer before.
-            Ok(Renewed::Lost) => lease.lose(LostReason::Gone, key),
+            Ok(Renewed::Lost) => lease.lose(reason, key),
             _ if !first => {}
             Ok(Renewed::Extended) => match lease.remaining() {
                 // An extension that comes too late extends nothing. This is what notices the loss then.

@@ -20,6 +20,7 @@ pub(super) struct Schedule {
     leases: BTreeMap<(Time, u64), Lease>,
     leftovers: BTreeMap<Due, Leftover>,
     last_leftover: u64,
+    pub(super) is_shutting_down: bool,
 }
 
 /// Where a leftover is in the schedule: when it's due, and a number of its own.
@@ -41,6 +42,9 @@ impl Schedule {
     pub(super) fn watch(&mut self, lease: Lease, progress: Progress) -> Time {
         let at = progress.next();
         *lease.progress() = Some(progress);
+        if self.is_shutting_down {
+            lease.note_shutdown();
+        }
         self.leases.insert((at, lease.0.number), lease);
         at
     }
@@ -131,6 +135,12 @@ impl Schedule {
             Duty::Await => progress.awaits(),
         }
         self.watch(lease, progress);
+    }
+
+    /// Notes a shutdown in each lease, also in later ones. Returns the present ones.
+    pub(super) fn begin_shutdown(&mut self) -> Vec<Lease> {
+        self.is_shutting_down = true;
+        self.leases.values().inspect(|lease| lease.note_shutdown()).cloned().collect()
     }
 
     /// Removes all leases, and returns them.

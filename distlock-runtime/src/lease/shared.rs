@@ -27,7 +27,6 @@ pub(super) struct State {
     wakes_at: Time,
     /// How many leftovers are being released, or wait for the store.
     pub(super) releasing: usize,
-    pub(super) is_shutting_down: bool,
     pub(super) ending: bool,
 }
 
@@ -76,13 +75,13 @@ impl Shared {
         changed
     }
 
-    /// The store no longer has this token. Stops the call that holds the lock now, or keeps the next local caller from taking it over.
-    pub(super) fn lose(&self, token: &str) {
+    /// The lock with this token is lost. Stops the call that holds the lock now, or keeps the next local caller from taking it over.
+    pub(super) fn lose(&self, token: &str, reason: LostReason) {
         let mut state = self.lock();
         let (lease, parked) = (state.schedule.with_token(token), state.schedule.take_parked(token));
         drop(state);
         if let Some(lease) = lease {
-            lease.lose(LostReason::Gone, 0);
+            lease.lose(reason, 0);
         }
         if let Some(parked) = parked {
             self.release(parked, Time::now());

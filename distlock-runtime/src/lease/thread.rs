@@ -9,7 +9,7 @@ use super::renewals::Renewals;
 use super::shared::Shared;
 use crate::clock::Time;
 use crate::store::Store;
-use crate::task;
+use crate::{LostReason, task};
 
 /// Starts the watchdog's thread.
 pub(super) fn start(shared: Arc<Shared>) -> io::Result<Handle> {
@@ -35,7 +35,7 @@ async fn work(shared: Arc<Shared>) {
 async fn run_in_background(store: Arc<dyn Store>, shared: Weak<Shared>) {
     let lost = move |token: &str| {
         if let Some(shared) = shared.upgrade() {
-            shared.lose(token);
+            shared.lose(token, LostReason::Gone);
         }
     };
     store.run_in_background(Arc::new(lost)).await;

@@ -191,9 +191,12 @@ impl Watchdog {
         }
     }
 
-    /// From now on, a refused result is given up at once: the process may not live for another ttl.
+    /// Tells the holders. From now on, a refused result is given up at once: the process may not live for another ttl.
     pub(crate) fn begin_shutdown(&self) {
-        self.shared.lock().is_shutting_down = true;
+        let held = self.shared.lock().schedule.begin_shutdown();
+        for lease in held {
+            lease.0.lost.notify_waiters();
+        }
     }
 
     /// Ends all leases, and returns them.

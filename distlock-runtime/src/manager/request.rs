@@ -28,9 +28,9 @@ use crate::{Backoff, LockError};
 /// ```
 #[must_use = "nothing is locked until `acquire` or `run` is awaited"]
 pub struct LockRequest {
-    engine: Arc<Engine>,
-    keys: Vec<String>,
-    options: Options,
+    pub(super) engine: Arc<Engine>,
+    pub(super) keys: Vec<String>,
+    pub(super) options: Options,
 }
 
 impl LockRequest {

@@ -15,6 +15,7 @@ use crate::text::OneLine;
 /// | [`transient`](Self::transient) | no | yes |
 /// | [`permanent`](Self::permanent) | no | no |
 /// | [`foreign`](Self::foreign) | no | no |
+/// | [`revoked`](Self::revoked) | no | no, it stops the holder |
 #[derive(Debug)]
 pub struct StoreError {
     kind: Kind,
@@ -31,6 +32,7 @@ enum Kind {
     Transient,
     Permanent,
     Foreign,
+    Revoked,
 }
 
 impl StoreError {
@@ -68,6 +70,11 @@ impl StoreError {
     /// Reports that the key contains something that isn't a lock. `found` describes it.
     pub fn foreign(found: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Foreign, found)
+    }
+
+    /// Answers the renewal of a lock that was [revoked](super::Store::revoke).
+    pub fn revoked() -> StoreError {
+        StoreError::new(Kind::Revoked, "the lock was revoked")
     }
 
     /// Adds the error of another library as the [`source`](Error::source).
@@ -122,6 +129,11 @@ impl StoreError {
     /// Returns `true` if the key contains something that isn't a lock.
     pub fn is_foreign(&self) -> bool {
         self.kind == Kind::Foreign
+    }
+
+    /// Returns `true` if the lock was revoked.
+    pub fn is_revoked(&self) -> bool {
+        self.kind == Kind::Revoked
     }
 
     /// The same, where it is known that the request was not carried out.

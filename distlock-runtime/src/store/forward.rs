@@ -1,7 +1,9 @@
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
+    Store, StoreError, Unsupported,
 };
 use crate::FencingToken;
 
@@ -66,6 +68,22 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         (**self).forget(lock)
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        (**self).status(lock)
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        (**self).list(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        (**self).revoke(lock)
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        (**self).diagnose(timeout)
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {

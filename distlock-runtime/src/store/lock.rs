@@ -32,6 +32,8 @@ pub struct Lock<'a> {
     pub idempotent: bool,
     /// The result to save when the lock is released or renewed.
     pub save: Option<Save<'a>>,
+    /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same while a request may have set the lock.
+    pub(crate) asked_at: u64,
 }
 
 /// The result of a call, to be saved under the key of its lock.
@@ -62,6 +64,7 @@ impl<'a> Lock<'a> {
             next_try: None,
             idempotent: false,
             save: None,
+            asked_at: 0,
         }
     }
 }

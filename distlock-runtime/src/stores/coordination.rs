@@ -18,6 +18,7 @@ mod attempt;
 mod wait;
 mod held;
 mod fencing;
+mod operator;
 mod ledger;
 mod expiry;
 mod rules;
@@ -29,6 +30,6 @@ pub(super) mod link;
 pub(super) mod target;
 
 pub(super) use self::entry::{Entry, State};
-pub(super) use self::service::{Base, First, Node, Reply, Service, View};
+pub(super) use self::service::{Base, First, Listed, Node, Reply, Service, View};
 pub(super) use self::store::CoordinatedStore;
 pub(crate) use self::target::Settings;

@@ -1,6 +1,7 @@
 //! Keeps locks in etcd. A node is the key `<prefix><key>/<name>`, as for `etcdctl lock`.
 
 mod service;
+mod operator;
 mod layout;
 mod batches;
 mod sender;

@@ -6,6 +6,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 
@@ -13,7 +14,8 @@ use self::locks::{Locks, Wakers};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported, WaitEvent, each,
+    Acquired, Answer, Boxed, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store, StoreError,
+    Unsupported, WaitEvent, each, paged,
 };
 
 /// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in another process.
@@ -88,7 +90,7 @@ impl Store for MemoryStore {
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
-            let held = self.step(|all, now| all.renew(lock, now));
+            let held = self.step(|all, now| all.renew(lock, now))?;
             Ok(if held { Renewed::Extended } else { Renewed::Lost })
         })
     }
@@ -111,12 +113,25 @@ impl Store for MemoryStore {
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { Ok(self.step(|all, now| (all.forget(lock.key, now), Wakers::new()))) })
     }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move { Ok(self.step(|all, now| (all.status(lock.key, now), Wakers::new()))) })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a> {
+        paged((), move |()| async move {
+            let keys = self.step(|all, _| (all.keys(prefix), Wakers::new()));
+            Ok((keys.iter().map(|key| self.step(|all, now| (all.status(key, now), Wakers::new()))).collect(), None))
+        })
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { Ok(self.step(|all, now| (all.revoke(lock.key, now), Wakers::new()))) })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::FutureExt;
 
     use super::*;

@@ -1,6 +1,7 @@
 //! Keeps locks in ZooKeeper. A node is an ephemeral sequential znode below `<root>/<key>`, as for Curator's `InterProcessMutex`.
 
 mod service;
+mod operator;
 mod nodes;
 mod results;
 mod session;

@@ -6,8 +6,8 @@ use futures_util::FutureExt;
 
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError, Unsupported,
-    WaitEvent,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released, Renewed,
+    Store, StoreError, Unsupported, WaitEvent,
 };
 use crate::stores::memory::MemoryStore;
 
@@ -209,6 +209,22 @@ impl Store for TestStore {
             let forgotten = self.memory.forget(lock).await;
             if is_answered { forgotten } else { Err(unanswered(lock.timeout).await) }
         })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        self.memory.status(lock)
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.memory.list(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        self.memory.revoke(lock)
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        self.memory.diagnose(timeout)
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {

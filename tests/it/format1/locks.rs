@@ -1,6 +1,6 @@
 //! The locks of an old process exclude today's calls, as in a rolling update.
 
-use distlock::{LockError, LockGuard, Mode};
+use distlock::{LockError, LockGuard, LockMode, Mode};
 
 use super::{DAY, Fixture};
 
@@ -32,6 +32,33 @@ pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
     third.release().await.unwrap();
     assert_held(locks.lock("held:permits").acquire().await);
     assert_held(locks.lock("held:permits").mode(Mode::Read).acquire().await);
+}
+
+pub(super) async fn old_holders_are_listed(Fixture { locks, .. }: &Fixture) {
+    let mut found = locks.list("held:").into_vec().await.unwrap();
+    found.sort_by(|a, b| a.key.cmp(&b.key));
+    let shapes: Vec<_> =
+        found.iter().map(|lock| (lock.key.as_str(), lock.holders.len(), lock.holders[0].mode)).collect();
+    let expected = [
+        ("held:50%}off", 1, LockMode::Exclusive),
+        ("held:exclusive", 1, LockMode::Exclusive),
+        ("held:permits", 2, LockMode::Permits(3)),
+        ("held:readers", 2, LockMode::Read),
+    ];
+    assert_eq!(shapes, expected);
+    for holder in found.iter().flat_map(|lock| &lock.holders) {
+        assert!(holder.owner == "shop-1" && holder.token.is_some() && holder.remaining > Some(DAY), "{holder:?}");
+        assert!(holder.since.is_none() || !holder.mode.is_shared(), "{holder:?}");
+    }
+}
+
+pub(super) async fn revoked_holders_still_exclude(fixture: &Fixture) {
+    for lock in fixture.locks.list("held:").into_vec().await.unwrap() {
+        assert_eq!(fixture.locks.revoke(&lock.key).await.unwrap().len(), lock.holders.len());
+    }
+    exclusive_lock_excludes_every_mode(fixture).await;
+    readers_admit_only_readers(fixture).await;
+    held_permits_count(fixture).await;
 }
 
 pub(super) async fn fencing_tokens_keep_rising(Fixture { locks, last_fence, .. }: &Fixture) {

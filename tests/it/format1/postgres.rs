@@ -32,6 +32,18 @@ mod migrated {
     postgres_tests!(super::load_and_migrate());
 }
 
+#[tokio::test]
+async fn an_old_holder_cannot_renew_a_revoked_lock() {
+    let (Fixture { locks, .. }, database) = load().await;
+    for key in ["held:exclusive", "held:readers", "held:permits"] {
+        let token = locks.status(key).await.unwrap().holders[0].token.clone().unwrap();
+        let renew = format!("SELECT distlock_renew('{{{key}}}', '{{{token}}}', '{{600000}}', true)");
+        assert_eq!(database.query(&renew).await.len(), 1);
+        locks.revoke(key).await.unwrap();
+        assert_eq!(database.query(&renew).await.len(), 0, "{key}");
+    }
+}
+
 async fn transaction_record_replays(Fixture { url, .. }: &Fixture) {
     let runs = Runs::default();
     assert_eq!(shop::bill(1, 1200, url, &runs).await.unwrap(), Receipt { order: 1, cents: 1200 });

@@ -30,6 +30,18 @@ async fn a_call_is_logged_in_the_span_of_its_function() {
 }
 
 #[tokio::test]
+async fn a_shutdown_of_a_leader_is_no_error() {
+    listen();
+    let locks = LockManager::in_memory();
+    let tidy = locks.lock("logs:tidy leader").lead(|lease| async move { lease.stopping().await });
+    let deaf = locks.lock("logs:deaf leader").lead(|_| std::future::pending::<()>());
+    let (tidy, deaf, ()) = tokio::join!(tidy, deaf, locks.shutdown(SHORT));
+    assert_eq!((tidy.unwrap(), deaf.unwrap()), (Some(()), None));
+    assert!(told("logs:tidy leader", "lost").is_empty());
+    assert!(told("logs:deaf leader", "lost").iter().map(|seen| seen.level).eq([Level::WARN]));
+}
+
+#[tokio::test]
 async fn only_the_last_refusal_is_a_warning() {
     listen();
     let locks = LockManager::builder().store(TestStore::new()).owner("ours").build().await.unwrap();

@@ -58,6 +58,28 @@ async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: Isolat
     }
 }
 
+#[rstest]
+#[tokio::test]
+async fn a_revocation_waits_for_no_transaction_and_ends_none(#[values(Mode::Exclusive, Mode::Read)] mode: Mode) {
+    let database = Database::create().await;
+    let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
+    let guard = locks.lock("k").mode(mode).ttl(10 * LONG).acquire().await.unwrap();
+    let transaction = client.transaction().await.unwrap();
+    postgres::hold(&transaction, guard.lease()).await.unwrap();
+    assert_eq!(soon("the revocation", locks.revoke("k")).await.unwrap().len(), 1);
+    guard.release().await.unwrap();
+    assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
+    let listed = locks.list("").into_vec().await.unwrap();
+    assert!(matches!(&listed[0].holders[..], [holder] if holder.is_kept_by_transaction), "{listed:?}");
+    assert!(locks.revoke("k").await.unwrap_err().to_string().contains("pg_terminate_backend"));
+    transaction.commit().await.unwrap();
+    assert_eq!(locks.list("").into_vec().await.unwrap(), []);
+
+    let guard = locks.lock("k").mode(mode).ttl(10 * LONG).acquire().await.unwrap();
+    locks.revoke("k").await.unwrap();
+    assert!(postgres::hold(&client.transaction().await.unwrap(), guard.lease()).await.unwrap_err().is_lost());
+}
+
 #[tokio::test]
 async fn a_lost_lock_is_noticed_by_the_statement() {
     let database = Database::create().await;

@@ -16,7 +16,8 @@ const GROUND: &[&str] =
 /// and no listener.
 const SEAMS: &[(&str, &[&str])] = &[
     ("Instant::now", &["clock"]),
-    ("SystemTime", &["clock"]),
+    ("SystemTime::now", &["clock"]),
+    (".elapsed()", &["clock"]),
     ("new_v4", &["task"]),
     ("thread::Builder", &["task", "events"]),
     ("thread::spawn", &[]),

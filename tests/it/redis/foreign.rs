@@ -17,6 +17,10 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
         server.query::<redis::Value>(command).await.unwrap();
     }
     let (before, expiry) = (dump(server, &name).await, server.pttl(&name).await);
+    for error in [manager.status("k").await.unwrap_err(), manager.revoke("k").await.unwrap_err()] {
+        assert!(matches!(error, LockError::ForeignValue { .. }), "{what}: {error:?}");
+    }
+    assert_eq!(manager.list("").into_vec().await.unwrap(), [], "{what}");
     for mode in Mode::ALL {
         for way in 0..3 {
             let request = match way {
@@ -244,4 +248,15 @@ async fn a_foreign_value_fails_all_local_waiters() {
         let error = soon("the wait to end", call).await.unwrap().unwrap_err();
         assert!(matches!(error, LockError::ForeignValue { .. }), "{error:?}");
     }
+}
+
+#[tokio::test]
+async fn the_lock_of_another_program_is_shown_and_not_revoked() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    server.query::<()>(cmd("SET").arg((redis_key("k"), "a-python-script", "EX", 600))).await.unwrap();
+    let holder = manager.status("k").await.unwrap().holders.remove(0);
+    assert_eq!((holder.owner.as_str(), holder.token, holder.since), ("a-python-script", None, None));
+    assert!(manager.revoke("k").await.unwrap_err().to_string().contains("isn't distlock"));
+    assert_eq!(server.get(&redis_key("k")).await.unwrap(), "a-python-script");
 }

@@ -103,12 +103,11 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Takes a lock that the view admits the caller to. A write proves that its node is still there, and starts the ttl.
     async fn take(&self, lock: &Lock<'_>, own: Option<&Node>, view: &View, is_fresh: bool) -> Reply<Step> {
-        let holding = Entry::holding(lock);
         let contended = view.nodes.iter().any(|node| !node.entry.is_of(lock) && node.entry.state != State::Holds);
         let node = match own {
-            None => return self.append(lock, &holding, view).await,
+            None => return self.append(lock, &Entry::holding(lock), view).await,
             Some(node) if is_fresh => Some(node.clone()),
-            Some(node) => self.service.update(lock, node, &holding).await?,
+            Some(node) => self.service.update(lock, node, &node.entry.renewed(lock)).await?,
         };
         match node {
             Some(node) => Ok(Step::End(self.grant(lock, node, contended))),

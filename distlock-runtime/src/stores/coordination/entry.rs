@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::clock::unix_millis;
 use crate::store::{Lock, LockMode};
 use crate::text::OneLine;
 
@@ -16,7 +17,14 @@ pub(crate) struct Entry {
     pub(crate) state: State,
     /// How long the node lasts unless it is written again.
     pub(crate) ttl: Duration,
+    /// When the lock was acquired and when the node was written, for people: in milliseconds since 1970, or 0.
+    pub(crate) since: u64,
+    pub(crate) written: u64,
+    pub(crate) is_revoked: bool,
 }
+
+/// Follows the token of a revoked holder. So no version of distlock renews the node, and all take it for a holder.
+const REVOKED: &str = ".revoked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
@@ -31,17 +39,30 @@ pub(crate) enum State {
 
 impl Entry {
     pub(crate) fn holding(lock: &Lock<'_>) -> Entry {
-        let (token, owner) = (lock.token.to_owned(), lock.owner.to_owned());
-        Entry { token, owner, mode: lock.mode, state: State::Holds, ttl: lock.ttl }
+        let (token, owner, now) = (lock.token.to_owned(), lock.owner.to_owned(), unix_millis());
+        let Lock { mode, ttl, .. } = *lock;
+        Entry { token, owner, mode, state: State::Holds, ttl, since: now, written: now, is_revoked: false }
+    }
+
+    /// What the caller of this entry writes to take the lock, or to keep it.
+    pub(super) fn renewed(&self, lock: &Lock<'_>) -> Entry {
+        let holding = Entry::holding(lock);
+        if self.waits() { holding } else { Entry { since: self.since, is_revoked: self.is_revoked, ..holding } }
     }
 
     pub(super) fn waiting(lock: &Lock<'_>, ttl: Duration, patience: Duration) -> Entry {
-        Entry { state: State::Waits { patience }, ttl, ..Entry::holding(lock) }
+        Entry { state: State::Waits { patience }, ttl, since: 0, written: 0, ..Entry::holding(lock) }
     }
 
     pub(crate) fn foreign(owner: &str) -> Entry {
         let owner = format!("{:.256}", OneLine(owner).to_string());
-        Entry { token: String::new(), owner, mode: LockMode::Exclusive, state: State::Foreign, ttl: Duration::ZERO }
+        Entry {
+            owner,
+            state: State::Foreign,
+            since: 0,
+            written: 0,
+            ..Entry::holding(&Lock::new("", "", Duration::ZERO))
+        }
     }
 
     pub(super) fn is_of(&self, lock: &Lock<'_>) -> bool {
@@ -59,8 +80,16 @@ impl Entry {
             LockMode::Permits(permits) => json!(permits),
         };
         let waits = if let State::Waits { patience } = self.state { Some(millis(patience)) } else { None };
-        let (token, owner, ttl) = (&self.token, &self.owner, millis(self.ttl));
-        json!({ "distlock": 1, "token": token, "owner": owner, "mode": mode, "ttl": ttl, "waits": waits }).to_string()
+        let Entry { owner, since, written, .. } = self;
+        let json = json!({
+            "distlock": 1, "token": self.stored_token(), "owner": owner, "mode": mode, "ttl": millis(self.ttl), "waits": waits,
+            "since": since, "written": written,
+        });
+        json.to_string()
+    }
+
+    pub(crate) fn stored_token(&self) -> String {
+        [self.token.as_str(), if self.is_revoked { REVOKED } else { "" }].concat()
     }
 
     /// Returns `None` for what another client, or a later format, has written.
@@ -74,8 +103,11 @@ impl Entry {
             _ => LockMode::Permits(json.get("mode")?.as_u64()?.try_into().ok()?),
         };
         let state = time("waits").map_or(State::Holds, |patience| State::Waits { patience });
-        let (token, owner) = (text("token")?.to_owned(), OneLine(text("owner")?).to_string());
-        (json.get("distlock")? == 1).then_some(Entry { token, owner, mode, state, ttl: time("ttl")? })
+        let (token, owner) = (text("token")?, OneLine(text("owner")?).to_string());
+        let (is_revoked, token) = (token.ends_with(REVOKED), token.trim_end_matches(REVOKED).to_owned());
+        let [since, written] = ["since", "written"].map(|name| json.get(name).and_then(Value::as_u64).unwrap_or(0));
+        let entry = Entry { token, owner, mode, state, ttl: time("ttl")?, since, written, is_revoked };
+        (json.get("distlock")? == 1).then_some(entry)
     }
 }
 
@@ -98,9 +130,16 @@ mod tests {
             (waiting, r#""mode":3,"waits":1000"#),
         ] {
             let text = format!(r#"{{"distlock":1,"token":"t","owner":"a \"b\"","ttl":1500,{text}}}"#);
-            assert_eq!(Entry::decode(text.as_bytes()).as_ref(), Some(&entry));
+            assert_eq!(Entry::decode(text.as_bytes()), Some(Entry { since: 0, written: 0, ..entry.clone() }));
             assert_eq!(Entry::decode(entry.encode().as_bytes()), Some(entry));
         }
+    }
+
+    #[test]
+    fn a_revoked_node_has_another_token() {
+        let entry = Entry { is_revoked: true, ..Entry::holding(&Lock::new("k", "t", Duration::ZERO)) };
+        assert!(entry.encode().contains(r#""token":"t.revoked""#));
+        assert_eq!(Entry::decode(entry.encode().as_bytes()), Some(entry));
     }
 
     #[test]

@@ -24,7 +24,7 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let lowest = unix_micros().cast_signed().saturating_sub(STEP.saturating_mul(revision));
         let base = self.base_from(lowest, lock).await?;
-        let Some(node) = self.rewrite(lock).await? else { return Ok(None) };
+        let Some(node) = self.rewrite(lock, true).await? else { return Ok(None) };
         let token = u64::try_from(base.saturating_add(STEP.saturating_mul(node.revision))).ok();
         let used_up = || StoreError::permanent("the store's fencing tokens have passed 2^53");
         token.and_then(FencingToken::new).map(Some).ok_or_else(used_up)

@@ -4,32 +4,40 @@ use futures_util::future::try_join_all;
 
 use super::attempt::{Outcome, ROUNDS, Stay, races};
 use super::ledger::Record;
-use super::{CoordinatedStore, Entry, Node, Reply, Service};
+use super::{CoordinatedStore, Node, Reply, Service};
 use crate::clock::Time;
-use crate::store::{Lock, LockMode, Released, Renewed};
+use crate::store::{Lock, LockMode, Released, Renewed, StoreError};
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
         self.keep_for_result(lock);
-        let is_extended = self.rewrite(lock).await?.is_some()
+        let renewed = self.rewrite(lock, lock.save.is_some()).await?;
+        if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
+            return Err(StoreError::revoked());
+        }
+        let is_extended = renewed.is_some()
             || self.is_saved(lock).await?
             || lock.save.is_some_and(|save| save.late) && Box::pin(self.save_late(lock)).await?;
         Ok(if is_extended { Renewed::Extended } else { Renewed::Lost })
     }
 
-    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute.
-    pub(super) async fn rewrite(&self, lock: &Lock<'_>) -> Reply<Option<Node>> {
+    /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute. A revoked
+    /// node stays revoked, and is left alone unless the caller `must_write`.
+    pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Reply<Option<Node>> {
         let Some(granted) = self.ledger.get(lock).and_then(|record| record.granted().cloned()) else { return Ok(None) };
-        let renewed = self.rewrite_node(lock, granted.clone()).await?;
+        let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
         self.ledger.change(lock, |record| record.renewed(&granted, renewed.clone()));
         Ok(renewed)
     }
 
-    async fn rewrite_node(&self, lock: &Lock<'_>, node: Node) -> Reply<Option<Node>> {
-        let (mut known, entry) = (Some(node), Entry::holding(lock));
+    async fn rewrite_node(&self, lock: &Lock<'_>, node: Node, must_write: bool) -> Reply<Option<Node>> {
+        let mut known = Some(node);
         for _ in 0..ROUNDS {
             let Some(node) = known.filter(|node| !self.service.is_orphaned(node)) else { return Ok(None) };
-            if let Some(node) = self.service.update(lock, &node, &entry).await? {
+            if node.entry.is_revoked && !must_write {
+                return Ok(Some(node));
+            }
+            if let Some(node) = self.service.update(lock, &node, &node.entry.renewed(lock)).await? {
                 return Ok(Some(node));
             }
             // An earlier write may have had no answer.

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::Entry;
 use crate::clock::Time;
-use crate::store::{LONGEST_RESULT, Lock, StoreError, Unsupported};
+use crate::store::{Finding, LONGEST_RESULT, Lock, SavedResult, StoreError, Unsupported};
 
 pub(crate) type Reply<T> = Result<T, StoreError>;
 
@@ -42,6 +42,11 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     /// Writes a node unless it has changed or is gone. It saves the lock's result in the same step.
     fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> impl Future<Output = Reply<Option<Node>>> + Send;
 
+    /// Writes the node of another process unless it has changed or is gone.
+    fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> impl Future<Output = Reply<bool>> + Send {
+        async { self.update(lock, node, entry).await.map(|node| node.is_some()) }
+    }
+
     /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same step.
     fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Reply<bool>> + Send;
 
@@ -54,6 +59,22 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     fn forget(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send {
         ready(Ok(false))
     }
+
+    /// Tells whether the key has a result, and until when.
+    fn saved(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<Option<SavedResult>>> + Send {
+        ready(Ok(None))
+    }
+
+    /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The first cursor is empty. Keys without the
+    /// prefix may be among them.
+    fn keys(
+        &self,
+        prefix: &str,
+        cursor: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Reply<(Vec<Listed>, Option<String>)>> + Send;
+
+    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a result is saved. Returns when it breaks.
     fn watch(&self, _lock: &Lock<'_>, _wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send {
@@ -84,6 +105,12 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
 pub(crate) enum First {
     Created(Node),
     Found(View),
+}
+
+pub(crate) struct Listed {
+    pub(crate) key: String,
+    /// Set if the list has brought it along.
+    pub(crate) view: Option<View>,
 }
 
 /// A key at one moment.

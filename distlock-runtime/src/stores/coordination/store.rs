@@ -14,7 +14,8 @@ use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
+    Store, StoreError, Unsupported,
 };
 
 /// How often the background looks for lost and expired nodes of its own.
@@ -147,6 +148,22 @@ impl<S: Service> Store for CoordinatedStore<S> {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { self.service.forget(&lock).await })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move { self.status_of(&lock, None).await })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.pages(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { self.revoke_holders(&lock).await })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(self.service.diagnose(timeout))
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {

@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use super::Reply;
 use crate::LockError;
 use crate::error::invalid;
-use crate::store::StoreError;
+use crate::store::{Finding, StoreError};
 use crate::stores::url::{ENCODE, Url, host_and_port};
 use crate::stores::{Certificates, CredentialsProvider};
 
@@ -128,6 +128,11 @@ impl Target {
         let checked = checked.and_then(|()| certificates.check());
         checked.map_err(|error| target.in_terms_of_the_url(error))?;
         Ok(target)
+    }
+
+    pub(crate) fn transport(&self) -> Finding {
+        let fix = format!("turn TLS on at the servers, and write `{}s://`", self.store.to_ascii_lowercase());
+        Finding::of_transport(self.is_tls, self.hosts.iter().map(|host| host.name.as_str()), &fix)
     }
 
     fn in_terms_of_the_url(&self, error: LockError) -> LockError {

@@ -10,9 +10,34 @@ pub(super) struct Layout {
 impl Layout {
     /// Without escapes, the nodes of `a/b` would count as those of `a`.
     pub(super) fn nodes(&self, key: &str) -> Range {
-        let name = [&self.prefix, &*key.replace('%', "%25").replace('/', "%2F")].concat();
+        let name = self.name(key);
         // `0` follows on `/`.
-        Range { key: format!("{name}/"), end: format!("{name}0") }
+        Range::between(format!("{name}/"), format!("{name}0"))
+    }
+
+    fn name(&self, key: &str) -> String {
+        [&self.prefix, &*key.replace('%', "%25").replace('/', "%2F")].concat()
+    }
+
+    /// The nodes of all keys that begin with `prefix`, from the name `from` on.
+    pub(super) fn nodes_from(&self, prefix: &str, from: &str) -> Vec<Range> {
+        let (first, end) = (self.name(prefix), format!("{}{}", self.name(prefix), char::MAX));
+        let (own, after_own) = (format!("{}%a", self.prefix), format!("{}%{{", self.prefix));
+        let parts = [(first.as_str(), own.min(end.clone())), (after_own.as_str().max(&first), end)];
+        // An empty name is none for etcd.
+        let parts = parts.map(|(first, end)| Range::between(first.max(from).max("\0").to_owned(), end));
+        parts.into_iter().filter(|range| range.key < range.end).collect()
+    }
+
+    pub(super) fn key_of(&self, node: &str) -> Option<String> {
+        let (name, _) = node.strip_prefix(&self.prefix)?.split_once('/')?;
+        let key = name.replace("%2F", "/").replace("%25", "%");
+        (!key.is_empty() && node.starts_with(&self.nodes(&key).key)).then_some(key)
+    }
+
+    /// The first name after all nodes of the same key.
+    pub(super) fn after(&self, node: &str) -> String {
+        self.key_of(node).map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)
     }
 
     /// Names are reused, because etcd walks over every deleted one until the next compaction.
@@ -43,6 +68,6 @@ impl Layout {
     }
 
     pub(super) fn long_leases_until(&self, hour: i64) -> Range {
-        Range { key: format!("{}%leases/", self.prefix), end: format!("{}%leases/{:010}", self.prefix, hour + 1) }
+        Range::between(format!("{}%leases/", self.prefix), format!("{}%leases/{:010}", self.prefix, hour + 1))
     }
 }

@@ -32,6 +32,13 @@ pub(super) struct Range {
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) end: String,
+    /// This and the rest are only for reads.
+    #[prost(int64, tag = "3")]
+    pub(super) limit: i64,
+    #[prost(int64, tag = "4")]
+    pub(super) revision: i64,
+    #[prost(bool, tag = "8")]
+    pub(super) keys_only: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -111,7 +118,7 @@ pub(super) struct TxnAnswer {
     pub(super) answers: Vec<OpAnswer>,
 }
 
-/// The seconds of a lease to grant, or the id of one to revoke.
+/// The seconds of a lease to grant, or the id of one to revoke or to look at.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseRequest {
     #[prost(int64, tag = "1")]
@@ -124,6 +131,39 @@ pub(super) struct Granted {
     pub(super) id: i64,
     #[prost(int64, tag = "3")]
     pub(super) seconds: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct TimeToLive {
+    #[prost(int64, tag = "3")]
+    pub(super) seconds: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Empty {}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Status {
+    #[prost(string, tag = "2")]
+    pub(super) version: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Members {
+    #[prost(message, repeated, tag = "2")]
+    pub(super) members: Vec<Member>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Member {
+    #[prost(bool, tag = "5")]
+    pub(super) is_learner: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Alarms {
+    #[prost(message, repeated, tag = "2")]
+    pub(super) alarms: Vec<Empty>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -166,7 +206,11 @@ pub(super) struct Watched {
 
 impl Range {
     pub(super) fn of(key: String) -> Range {
-        Range { key, end: String::new() }
+        Range { key, ..Range::default() }
+    }
+
+    pub(super) fn between(key: String, end: String) -> Range {
+        Range { key, end, ..Range::default() }
     }
 
     pub(super) fn has_revision(self, mod_revision: i64) -> Compare {

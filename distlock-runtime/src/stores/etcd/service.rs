@@ -13,13 +13,14 @@ use super::client::{Client, TXN};
 use super::layout::Layout;
 use super::leases::revoke_overdue;
 use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
+use super::operator;
 use super::sender::{Request, Sender};
 use crate::LockError;
 use crate::clock::Time;
-use crate::store::{Lock, StoreError, Unsupported};
+use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::link::IoThread;
 use crate::stores::coordination::target::Target;
-use crate::stores::coordination::{Base, Entry, First, Node, Reply, Service, View};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, View};
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
@@ -145,6 +146,22 @@ impl Service for Etcd {
         let answer =
             self.send(Scope::key(lock.key), vec![self.layout().result(lock.key).delete()], lock.timeout).await?;
         Ok(answer.answers.iter().flat_map(|answer| &answer.delete).any(|deleted| deleted.count > 0))
+    }
+
+    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+        let read = Range { keys_only: true, ..self.layout().result(lock.key) }.get();
+        match self.send(Scope::read(lock.key), vec![read], lock.timeout).await?.take_range(0).first() {
+            Some(result) => operator::saved(&self.sender.client, result.lease, lock.timeout).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn keys(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+        operator::keys(&self.sender.client, self.layout(), (prefix, cursor), time).await
+    }
+
+    async fn diagnose(&self, time: Duration) -> Vec<Finding> {
+        operator::diagnose(&self.sender.client, self.layout(), time).await
     }
 
     /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide an event.

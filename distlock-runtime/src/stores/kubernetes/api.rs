@@ -56,11 +56,22 @@ impl Api {
         body: Option<Value>,
         time: Duration,
     ) -> Reply<Option<Found>> {
+        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace);
+        self.call_path(method, &path, body, time).await
+    }
+
+    pub(super) async fn version(&self, time: Duration) -> Reply<String> {
+        let found = self.call_path(Method::GET, "/version", None, time).await?;
+        let version = found.and_then(|found| Some(found.object.get("gitVersion")?.as_str()?.to_owned()));
+        version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.target)))
+    }
+
+    async fn call_path(&self, method: Method, path: &str, body: Option<Value>, time: Duration) -> Reply<Option<Found>> {
         let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
-        let mut response = self.send(&method, rest, body.clone(), time).await?;
+        let mut response = self.send(&method, path, body.clone(), time).await?;
         if response.status == StatusCode::UNAUTHORIZED {
             *self.cached_token() = None;
-            response = self.send(&method, rest, body, time).await?;
+            response = self.send(&method, path, body, time).await?;
         }
         let object: Option<Value> = serde_json::from_slice(&response.body).ok();
         let detail = |path| object.as_ref().and_then(|status| status.pointer(path)?.as_str());
@@ -75,15 +86,14 @@ impl Api {
         }
     }
 
-    async fn send(&self, method: &Method, rest: &str, body: Bytes, time: Duration) -> Reply<Response> {
+    async fn send(&self, method: &Method, path: &str, body: Bytes, time: Duration) -> Reply<Response> {
         let mut connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
         if connection.client.is_going_away() {
             connection.retire();
             connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
         }
-        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace);
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let mut request = connection.client.request(method.clone(), &path).header("content-type", kind);
+        let mut request = connection.client.request(method.clone(), path).header("content-type", kind);
         if let Some(token) = self.token(time).await? {
             request = request.header("authorization", format!("Bearer {token}"));
         }

@@ -60,7 +60,7 @@ pub(super) fn freed(version: i64) -> Value {
 }
 
 fn identity(entry: &Entry) -> String {
-    format!("{}_{}", entry.owner, entry.token)
+    format!("{}_{}", entry.owner, entry.stored_token())
 }
 
 pub(super) fn version(lease: &Value) -> Reply<i64> {
@@ -80,7 +80,10 @@ pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
     let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
         .filter(|entry| identity(entry) == holder);
     let entry = ours.unwrap_or_else(|| match lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64) {
-        Some(seconds) => Entry { state: State::Holds, ttl: Duration::from_secs(seconds), ..Entry::foreign(holder) },
+        Some(seconds) => {
+            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
+            Entry { state: State::Holds, ttl: Duration::from_secs(seconds), since, written, ..Entry::foreign(holder) }
+        }
         None => Entry::foreign(holder),
     });
     let mut uid = DefaultHasher::new();
@@ -89,6 +92,17 @@ pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
     let owns_shell = text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock";
     let node = Node { age: age(lease, date).unwrap_or_default(), owns_shell, ..node };
     Ok(View { nodes: vec![node], result: None, shell: Some(version) })
+}
+
+fn millis(time: &str) -> Option<u64> {
+    humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis().try_into().ok()
+}
+
+/// Returns `None` if no key has this Lease.
+pub(super) fn key(lease: &Value) -> Option<&str> {
+    let text = |path| lease.pointer(path).and_then(Value::as_str);
+    let own = text("/metadata/name")?;
+    [text("/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
 }
 
 /// Nothing expires in Kubernetes, and a new process has observed nothing. The server notes the time of each write, unlike `renewTime`,

@@ -12,8 +12,8 @@ use tracing::debug;
 use super::api::{Api, Found};
 use super::lease;
 use crate::clock::Time;
-use crate::store::{Lock, LockMode, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Node, Reply, Service, State, View};
+use crate::store::{Finding, Lock, LockMode, Unsupported};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, View};
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
 const TOKENS: &str = "distlock-tokens";
@@ -31,24 +31,32 @@ impl Kubernetes {
 
     /// Deletes the Leases that crashed holders have left.
     async fn delete_expired(&self, time: Duration) -> Reply<()> {
-        let (lock, mut next) = (Lock { timeout: time, ..Lock::new("", "", Duration::ZERO) }, String::new());
-        loop {
-            let query = format!("?limit=500&labelSelector={}%3Ddistlock&continue={next}", lease::LABEL);
-            let Some(Found { object, date }) = self.0.call(Method::GET, &query, None, time).await? else {
-                return Ok(());
-            };
-            for item in object.get("items").and_then(Value::as_array).into_iter().flatten() {
-                for node in lease::view(item, date)?.nodes {
-                    if node.entry.state == State::Holds && node.age > node.entry.ttl {
-                        self.remove(&lock, &node).await?;
-                    }
+        let (lock, mut next) = (Lock { timeout: time, ..Lock::new("", "", Duration::ZERO) }, Some(String::new()));
+        while let Some(cursor) = next {
+            let leases;
+            (leases, next) = self.page(&format!("{}%3Ddistlock", lease::LABEL), &cursor, time).await?;
+            for node in leases.into_iter().filter_map(|listed| listed.view).flat_map(|view| view.nodes) {
+                if node.entry.state == State::Holds && node.age > node.entry.ttl {
+                    self.remove(&lock, &node).await?;
                 }
             }
-            match object.pointer("/metadata/continue").and_then(Value::as_str).filter(|next| !next.is_empty()) {
-                Some(token) => next = utf8_percent_encode(token, NON_ALPHANUMERIC).to_string(),
-                None => return Ok(()),
-            }
         }
+        Ok(())
+    }
+
+    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+        let query =
+            format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
+        let Some(Found { object, date }) = self.0.call(Method::GET, &query, None, time).await? else {
+            return Ok((Vec::new(), None));
+        };
+        let mut leases = Vec::new();
+        for item in object.get("items").and_then(Value::as_array).into_iter().flatten() {
+            let view = Some(lease::view(item, date)?);
+            leases.extend(lease::key(item).map(|key| Listed { key: key.to_owned(), view }));
+        }
+        let next = object.pointer("/metadata/continue").and_then(Value::as_str).filter(|next| !next.is_empty());
+        Ok((leases, next.map(str::to_owned)))
     }
 }
 
@@ -132,6 +140,18 @@ impl Service for Kubernetes {
         let version = old.map(|old| old.version.to_string());
         let metadata = json!({ "name": TOKENS, "resourceVersion": version, "annotations": { "distlock/base": value.to_string() } });
         self.write(old.map(|_| TOKENS), json!({ "metadata": metadata }), time).await.map(drop)
+    }
+
+    async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+        self.page("", cursor, time).await
+    }
+
+    async fn diagnose(&self, time: Duration) -> Vec<Finding> {
+        let version = match self.0.version(time).await {
+            Ok(version) => Finding::ok("version", format!("Kubernetes {version}")),
+            Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
+        };
+        vec![version, self.0.target.transport()]
     }
 
     /// The server may go on with a request whose stream was reset.

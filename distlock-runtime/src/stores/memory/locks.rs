@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::task::AtomicWaker;
 
 use crate::FencingToken;
-use crate::clock::{Time, unix_micros};
-use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Save};
+use crate::clock::{Time, unix_micros, wall_time};
+use crate::store::{self, Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Save, StoreError, Waiter};
 use crate::stores::pace::patience;
 
 /// A caller that tries again after a pause keeps its place in the queue for at most this time.
@@ -48,6 +48,8 @@ struct Caller {
     mode: LockMode,
     /// When a holder's lease ends, or a place in the queue.
     until: Time,
+    since: SystemTime,
+    is_revoked: bool,
     /// Belongs to the waiting future. To drop a waker may drop a whole task, which must not happen in here.
     waker: Weak<AtomicWaker>,
 }
@@ -103,15 +105,45 @@ impl Locks {
     }
 
     /// Says whether the lock was still held.
-    pub(super) fn renew(&mut self, lock: &Lock<'_>, now: Time) -> (bool, Wakers) {
+    pub(super) fn renew(&mut self, lock: &Lock<'_>, now: Time) -> (Result<bool, StoreError>, Wakers) {
         let state = self.state(lock.key, now);
-        let held = state.is_held_by(lock.token);
-        if held {
-            state.take(lock, now);
+        let is_revoked = state.holders.iter().find(|holder| holder.token == lock.token).map(|holder| holder.is_revoked);
+        match is_revoked {
+            Some(false) => drop(state.take(lock, now)),
+            Some(true) if lock.save.is_none() => return (Err(StoreError::revoked()), Wakers::new()),
+            _ => {}
         }
-        let answer = self.save(lock, held, now);
+        let (held, wakers) = self.save(lock, is_revoked.is_some(), now);
         self.forget_unused(lock.key);
-        answer
+        (Ok(held), wakers)
+    }
+
+    pub(super) fn status(&self, key: &str, now: Time) -> LockStatus {
+        let holder = |caller: &Caller| Holder {
+            token: Some(caller.token.clone()),
+            since: Some(caller.since),
+            remaining: Some(caller.until.saturating_since(now)),
+            is_revoked: caller.is_revoked,
+            ..Holder::new(&caller.owner, caller.mode)
+        };
+        let mut status = LockStatus::new(key);
+        if let Some(State { holders, queue }) = self.by_key.get(key) {
+            let waiters = queue.iter().filter(|caller| caller.until > now && caller.waker.strong_count() > 0);
+            status.holders.extend(holders.iter().filter(|caller| caller.until > now).map(holder));
+            status.waiters.extend(waiters.map(|caller| Waiter::new(&caller.owner, caller.mode)));
+        }
+        let result = self.results.get(key).filter(|saved| saved.until > now);
+        status.result = result.map(|saved| store::SavedResult::lasting(Some(saved.until.saturating_since(now))));
+        status
+    }
+
+    pub(super) fn keys(&self, prefix: &str) -> Vec<String> {
+        self.by_key.keys().filter(|key| key.starts_with(prefix)).cloned().collect()
+    }
+
+    pub(super) fn revoke(&mut self, key: &str, now: Time) -> Vec<Holder> {
+        self.by_key.get_mut(key).into_iter().flat_map(|state| &mut state.holders).for_each(|one| one.is_revoked = true);
+        self.status(key, now).holders
     }
 
     /// Says whether the lock was still held.
@@ -244,9 +276,9 @@ impl State {
 /// Adds a caller, or gives a known one more time in its place.
 fn keep(callers: &mut Vec<Caller>, lock: &Lock<'_>, until: Time, waker: Weak<AtomicWaker>) {
     let (token, owner) = (lock.token.to_owned(), lock.owner.to_owned());
-    let caller = Caller { token, owner, mode: lock.mode, until, waker };
+    let caller = Caller { token, owner, mode: lock.mode, until, since: wall_time(), is_revoked: false, waker };
     match callers.iter_mut().find(|known| known.token == lock.token) {
-        Some(known) => *known = caller,
+        Some(known) => *known = Caller { since: known.since, is_revoked: known.is_revoked, ..caller },
         None => callers.push(caller),
     }
 }

@@ -56,10 +56,14 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreErro
     migrated.map_err(explain)
 }
 
+pub(super) fn needs_repairs(catalog: &Catalog<'_>) -> Result<bool, StoreError> {
+    catalog.repairs(SCHEMA, VERSION, Functions::Replace).map(|repairs| !repairs.is_empty())
+}
+
 async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<(), StoreError> {
     let mut connection = pools.get(Purpose::Other).await?;
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
-    if catalog.repairs(SCHEMA, VERSION, functions)?.is_empty() {
+    if !needs_repairs(&catalog)? {
         return Ok(());
     }
     // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.

@@ -1,4 +1,4 @@
-//! The requests that a server gets. `schema.sql` has the functions that they call.
+//! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql` explains the ending `.revoked`.
 
 use tokio_postgres::types::Type;
 
@@ -47,6 +47,9 @@ pub(super) struct Queries {
     pub(super) forget: Query,
     pub(super) poll: Query,
     pub(super) heartbeat: Query,
+    pub(super) status: Query,
+    pub(super) keys: Query,
+    pub(super) revoke: Query,
 }
 
 impl Queries {
@@ -59,20 +62,26 @@ impl Queries {
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],
             ),
             ask: query("SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)", ASK),
-            renew: query("SELECT public.distlock_renew($1, $2, $3, $4)", &[TEXTS, TEXTS, NUMBERS, FLAG]),
+            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
-                "SELECT public.distlock_renew_saving($1, $2, $3, $4, $5, $6)",
+                "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
+                 ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
                 &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG],
             ),
-            release: query("SELECT public.distlock_release($1, $2, $3, $4, $5)", &[TEXT, TEXT, TEXT, NUMBER, FLAG]),
+            release: query(
+                "SELECT CASE WHEN public.distlock_release($1, $2, $3, $4, $5) THEN true \
+                 ELSE public.distlock_release($1, $2 || '.revoked', $3, $4, false) END",
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+            ),
             release_several: query(
-                "SELECT index FROM (SELECT l.index, public.distlock_release(l.key, l.token, NULL, NULL, l.in_doubt) held \
+                "SELECT index FROM (SELECT l.index, CASE WHEN public.distlock_release(l.key, l.token, NULL, NULL, l.in_doubt) THEN true \
+                 ELSE public.distlock_release(l.key, l.token || '.revoked', NULL, NULL, false) END held \
                  FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
                 &[TEXTS, TEXTS, Type::BOOL_ARRAY],
             ),
             fence: query(
                 "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
-                 WHERE key = $1 AND token = $2 AND expires > clock_timestamp() RETURNING fence",
+                 WHERE key = $1 AND token IN ($2, $2 || '.revoked') AND expires > clock_timestamp() RETURNING fence",
                 &[TEXT, TEXT],
             ),
             result: query("SELECT public.distlock_result($1)", &[TEXT]),
@@ -82,6 +91,9 @@ impl Queries {
             ),
             poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
             heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
+            status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
+            keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
+            revoke: Query::new(include_str!("sql/revoke.sql"), schema, &[TEXT, TEXTS]),
         }
     }
 }

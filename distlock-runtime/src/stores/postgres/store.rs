@@ -1,4 +1,5 @@
 mod held;
+mod operator;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,15 +15,16 @@ use tokio_postgres::types::ToSql;
 
 use super::answers::{Answered, column};
 use super::checks::Checks;
-use super::cleaning;
+use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
 use super::pools::{Pools, Purpose};
 use super::queries::{Queries, Query};
 use super::target::Target;
+use super::{cleaning, owner};
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Shard, Store,
-    StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
+    Released, Renewed, Shard, Store, StoreError, Unsupported, paged,
 };
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::notes::Notes;
@@ -132,7 +134,7 @@ impl PostgresStore {
         let values: [&(dyn ToSql + Sync); 8] = [
             &keys,
             &tokens,
-            &lock.owner,
+            &owner::stored(lock),
             &mode_code(lock.mode),
             &millis(lock.ttl),
             &idempotent,
@@ -154,7 +156,7 @@ impl PostgresStore {
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
         let refusal = Refusal {
             index: usize::try_from(place - 1).unwrap_or_default(),
-            holder: row.get("holder")?.unwrap_or_default(),
+            holder: owner::split(row.get("holder")?.unwrap_or_default()).0,
             remaining: Duration::from_millis(remaining.unsigned_abs()),
             unsettled: self.are_in_doubt(locks),
         };
@@ -180,7 +182,7 @@ impl SendHeartbeats for PostgresStore {
         for row in self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &keep], first.timeout).await? {
             let row = Answered(Some(&row));
             let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
-            let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(holder, remaining));
+            let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(owner::split(holder).0, remaining));
             obstacles.extend(row.get::<String>("token")?.zip(refusal));
         }
         Ok(tokens.iter().map(|token| obstacles.remove(*token)).collect())
@@ -314,6 +316,22 @@ impl Store for PostgresStore {
             let rows = self.query(&self.queries.forget, &[&lock.key], lock.timeout).await?;
             Ok(column::<bool>(&rows)?.contains(&true))
         })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move { self.status_of(&lock).await })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        paged(String::new(), move |cursor| self.page(prefix, cursor, timeout))
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { self.revoke_holders(&lock).await })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(diagnose(&self.pools, &self.schema, timeout))
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {

@@ -6,4 +6,6 @@ pub(super) mod acquire;
 pub(super) mod renew;
 pub(super) mod native;
 pub(super) mod eval;
+pub(super) mod diagnose;
+mod inspect;
 mod heartbeats;

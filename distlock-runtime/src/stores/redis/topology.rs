@@ -5,3 +5,4 @@ pub(super) mod redlock;
 pub(super) mod server;
 pub(super) mod store;
 pub(super) mod part;
+mod list;

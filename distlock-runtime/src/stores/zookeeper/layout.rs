@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
 use crate::LockError;
@@ -12,6 +12,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
 /// A longer name is cut, and ends with a hash. All paths of a session must fit into one packet.
 const LONGEST_NAME: usize = 200;
+const CUT: &str = "%~";
 
 pub(super) struct Layout {
     pub(super) root: String,
@@ -60,12 +61,23 @@ impl Layout {
     }
 }
 
+/// The data of a key's parent znode: the key, if the name doesn't tell it.
+pub(super) fn parent_data(key: &str) -> &[u8] {
+    // Each byte may be escaped as three.
+    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) { key.as_bytes() } else { &[] }
+}
+
+/// Returns `None` for a name that was cut.
+pub(super) fn key_of(name: &str) -> Option<String> {
+    (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
+}
+
 fn name(key: &str) -> String {
     let (dot, rest) = key.strip_prefix('.').map_or(("", key), |rest| ("%2E", rest));
     let mut name = format!("{dot}{}", utf8_percent_encode(rest, ESCAPED));
     if name.len() > LONGEST_NAME {
         name.truncate(100);
-        name.push_str("%~");
+        name.push_str(CUT);
         Sha256::digest(key).iter().for_each(|byte| _ = write!(name, "{byte:02x}"));
     }
     name

@@ -3,7 +3,7 @@
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
 
-use super::layout::Layout;
+use super::layout::{Layout, parent_data};
 use super::results;
 use super::session::Session;
 use crate::store::Lock;
@@ -78,7 +78,8 @@ impl Nodes<'_> {
     /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
     pub(super) async fn create_first(&self, entry: &Entry) -> Result<Option<Node>, Error> {
         let (session, mut writer) = (self.session, self.session.client.new_multi_writer());
-        writer.add_create(&self.layout.parent(self.lock.key), &[], &session.options(CreateMode::Container))?;
+        let key = self.lock.key;
+        writer.add_create(&self.layout.parent(key), parent_data(key), &session.options(CreateMode::Container))?;
         writer.add_create(
             &self.layout.new_node(self.lock.key),
             entry.encode().as_bytes(),
@@ -162,7 +163,7 @@ impl Nodes<'_> {
             }
             if entry.is_some() {
                 // This wakes the waiters.
-                writer.add_set_data(&parent, &[], None)?;
+                writer.add_set_data(&parent, parent_data(self.lock.key), None)?;
             }
         }
         if deletes_parent {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
 
 use super::session::Session;
-use crate::store::Save;
+use crate::store::{Save, SavedResult};
 
 /// Each folder is swept once in this time, by whichever process comes first.
 const SWEEP: Duration = Duration::from_secs(3_600);
@@ -17,10 +17,25 @@ pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
 /// Returns `None` if the result's time is over. What can't be read stays a result, so that no function runs again for it.
 pub(super) fn decode(session: &Session, data: &[u8], stat: &Stat) -> Option<String> {
     let text = String::from_utf8_lossy(data);
-    match text.split_once('\n').and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result))) {
+    match split(&text) {
         Some((keep, result)) => (session.age(stat) <= keep).then(|| result.to_owned()),
         None => Some(text.into_owned()),
     }
+}
+
+fn split(text: &str) -> Option<(Duration, &str)> {
+    text.split_once('\n').and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result)))
+}
+
+pub(super) async fn saved(session: &Session, path: &str) -> Result<Option<SavedResult>, Error> {
+    let (data, stat) = match session.client.get_data(path).await {
+        Err(Error::NoNode) => return Ok(None),
+        found => found?,
+    };
+    Ok(match split(&String::from_utf8_lossy(&data)) {
+        Some((keep, _)) => keep.checked_sub(session.age(&stat)).map(|left| SavedResult::lasting(Some(left))),
+        None => Some(SavedResult::default()),
+    })
 }
 
 pub(super) async fn create_folder(session: &Session, folder: &str) -> Result<(), Error> {

@@ -14,12 +14,12 @@ use super::connect::Ensemble;
 use super::errors::explain;
 use super::liveness::MARGIN;
 use super::nodes::Nodes;
-use super::results;
 use super::session::Session;
+use super::{operator, results};
 use crate::clock::Time;
-use crate::store::{Lock, StoreError, Unsupported};
+use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
-use crate::stores::coordination::{Base, Entry, First, Node, Reply, Service, State, View};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, View};
 use crate::task;
 
 /// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.
@@ -152,6 +152,12 @@ impl Service for ZooKeeper {
         Ok(self.change(lock, node, Some(entry)).await?.filter(|node| !self.is_orphaned(node)))
     }
 
+    /// The node stays one of its own session, so ours needn't outlast it.
+    async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
+        let connection = self.connection(lock.timeout).await?;
+        Ok(send(&connection, lock.timeout, self.nodes(&connection, lock).change(node, Some(entry))).await?.is_some())
+    }
+
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
         Ok(self.change(lock, node, None).await?.is_some())
     }
@@ -189,6 +195,23 @@ impl Service for ZooKeeper {
         let connection = self.connection(lock.timeout).await?;
         send(&connection, lock.timeout, results::forget(&connection.client, &self.ensemble.layout.result(lock.key).1))
             .await
+    }
+
+    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+        let (connection, (_, path)) = (self.connection(lock.timeout).await?, self.ensemble.layout.result(lock.key));
+        send(&connection, lock.timeout, results::saved(&connection.client, &path)).await
+    }
+
+    async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+        let connection = self.connection(time).await?;
+        Ok((send(&connection, time, operator::keys(&connection.client.client, &self.ensemble.layout)).await?, None))
+    }
+
+    async fn diagnose(&self, time: Duration) -> Vec<Finding> {
+        match self.connection(time).await {
+            Ok(connection) => operator::diagnose(&connection.client, &self.ensemble, time).await,
+            Err(error) => vec![Finding::error("connection", error.to_string(), "check the network and the servers")],
+        }
     }
 
     /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it runs there.

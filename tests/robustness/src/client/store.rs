@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Lost, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
+    Store, StoreError, Unsupported,
 };
 use harness::{inspect, postgres};
 use redis::{Cmd, Value, cmd};
@@ -178,6 +179,22 @@ impl Store for ClientStore {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         self.store.forget(lock)
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        self.store.status(lock)
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.store.list(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        self.store.revoke(lock)
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        self.store.diagnose(timeout)
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {

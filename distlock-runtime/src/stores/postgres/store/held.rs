@@ -26,9 +26,15 @@ impl PostgresStore {
             let renewed = within(time, self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time)).await;
             let renewed = renewed.and_then(|rows| column::<i64>(&rows)).map(HashSet::<i64>::from_iter);
             for (place, (index, _)) in (1..).zip(&plain) {
-                let is_held =
-                    |renewed: &HashSet<i64>| if renewed.contains(&place) { Renewed::Extended } else { Renewed::Lost };
-                answer(*index, renewed.as_ref().map(is_held).map_err(StoreError::copy));
+                answer(
+                    *index,
+                    match &renewed {
+                        Ok(renewed) if renewed.contains(&place) => Ok(Renewed::Extended),
+                        Ok(renewed) if renewed.contains(&-place) => Err(StoreError::revoked()),
+                        Ok(_) => Ok(Renewed::Lost),
+                        Err(error) => Err(error.copy()),
+                    },
+                );
             }
         }
         for (index, lock) in saving {

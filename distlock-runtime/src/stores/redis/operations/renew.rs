@@ -44,10 +44,13 @@ impl Connection {
         match self.call(&RENEW_ALL, command, left).await {
             Ok(Value::Array(lost)) => {
                 let mut answers: Answers = locks.iter().map(|_| Ok(1)).collect();
-                for place in &lost {
-                    let lock = self.number(place).ok().and_then(|place| answers.get_mut(usize::try_from(place).ok()?));
-                    let Some(answer) = lock else { return all(locks, &self.unexpected(&Value::Array(lost))) };
-                    *answer = Ok(0);
+                for pair in lost.chunks(2) {
+                    let [Value::Int(index), why] = pair else {
+                        return all(locks, &self.unexpected(&Value::Array(lost)));
+                    };
+                    let answer = usize::try_from(*index).ok().and_then(|index| answers.get_mut(index));
+                    let Some(answer) = answer else { return all(locks, &self.unexpected(&Value::Array(lost))) };
+                    *answer = self.number(why);
                 }
                 answers
             }

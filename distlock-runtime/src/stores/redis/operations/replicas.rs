@@ -22,7 +22,7 @@ use crate::stores::redis::transport::pool::Pool;
 
 /// How many replicas must confirm a lock, and the connections over which they are asked.
 pub(crate) struct Replicas {
-    count: u32,
+    pub(crate) count: u32,
     pool: Arc<Pool>,
 }
 

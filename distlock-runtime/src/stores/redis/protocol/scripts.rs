@@ -93,6 +93,18 @@ pub(crate) static KEEP: Script = Script {
     has_result: |_| true,
     arguments: |command, _, _| command,
 };
+pub(crate) static STATUS: Script = Script {
+    source: Source::new(include_str!("scripts/status.lua")),
+    helpers: &[QUEUE],
+    has_result: |_| true,
+    arguments: |command, _, _| command,
+};
+pub(crate) static REVOKE: Script = Script {
+    source: Source::new(include_str!("scripts/revoke.lua")),
+    helpers: &[],
+    has_result: |_| false,
+    arguments: |command, _, _| command,
+};
 pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquire_all.lua"));
 pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
 pub(crate) static HEARTBEAT: Source = Source::new(include_str!("scripts/heartbeat.lua"));
@@ -104,7 +116,9 @@ pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
 }
 
 /// What several scripts have in common. It replaces the line `-- include <name>`.
-const PARTS: [(&str, &str); 5] = [
+const PARTS: [(&str, &str); 7] = [
+    ("-- include value\n", include_str!("scripts/parts/value.lua")),
+    ("-- include holders\n", include_str!("scripts/parts/holders.lua")),
     ("-- include attempts\n", include_str!("scripts/parts/attempts.lua")),
     ("-- include fence\n", include_str!("scripts/parts/fence.lua")),
     ("-- include reservation\n", include_str!("scripts/parts/reservation.lua")),
@@ -294,8 +308,9 @@ mod tests {
 
     #[test]
     fn scripts_are_whole() {
-        let scripts = [&ACQUIRE, &SHARE, &WAIT, &RELEASE, &RENEW_SHARE, &FREE].map(|script| &script.source);
-        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &HEARTBEAT, &RAISE]) {
+        let scripts = [&ACQUIRE, &SHARE, &WAIT, &RELEASE, &RENEW, &RENEW_SHARE, &FREE, &MINT, &STATUS, &REVOKE]
+            .map(|script| &script.source);
+        for source in scripts.into_iter().chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE]) {
             assert!(!source.whole().0.contains("-- include"), "{}", source.whole().0);
         }
     }

@@ -3,9 +3,11 @@
 use std::borrow::Cow;
 
 use super::command::Command;
-use crate::store::{Lock, LockMode};
+use crate::clock::from_unix_millis;
+use crate::store::{Holder, Lock, LockMode};
 
-/// The value of a lock: `<token>/<owner>`.
+/// The value of a lock: `<token>--<time>/<owner>`. The time is in milliseconds since 1970, and may be missing with its dashes. Older
+/// versions accept digits and dashes there. A revocation adds `.revoked` before the slash.
 ///
 /// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a `+` to such a value while others wait. So its
 /// holder sees whether it has to look for a queue when it releases the lock.
@@ -18,13 +20,15 @@ impl Value<'_> {
         self.0.mode == LockMode::Exclusive && !self.0.waits
     }
 
-    fn parts(&self) -> [&str; 4] {
-        [self.0.token, "/", self.0.owner, if self.has_sign() { "/" } else { "" }]
+    fn parts<'a>(&'a self, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
+        let Lock { token, owner, asked_at, .. } = *self.0;
+        let (dashes, time) = if asked_at == 0 { ("", "") } else { ("--", digits.format(asked_at)) };
+        [token, dashes, time, "/", owner, if self.has_sign() { "/" } else { "" }]
     }
 
     /// Whether this is what was found in Redis, or the beginning of it.
     pub(crate) fn is_found_in(self, text: &str) -> bool {
-        text.strip_prefix(self.0.token).is_some_and(|rest| rest.starts_with('/'))
+        text.strip_prefix(self.0.token).is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
     }
 }
 
@@ -43,7 +47,7 @@ impl Command {
 
     /// Adds the value of a lock.
     pub(crate) fn value(self, lock: &Lock<'_>) -> Command {
-        self.joined(&Value(lock).parts())
+        self.joined(&Value(lock).parts(&mut itoa::Buffer::new()))
     }
 }
 
@@ -58,11 +62,26 @@ pub(crate) fn owner(value: &str) -> String {
     }
 }
 
+/// What a value tells about its holder.
+pub(crate) fn holder(value: &str, mode: LockMode) -> Holder {
+    let holder = Holder::new(owner(value), mode);
+    let ours = value.split_once('/').and_then(|(head, _)| head.split_at_checked(36));
+    let Some((token, marks)) = ours.filter(|(token, _)| uuid::Uuid::try_parse(token).is_ok()) else { return holder };
+    let (marks, is_revoked) = marks.strip_suffix(".revoked").map_or((marks, false), |marks| (marks, true));
+    let since = marks.split_once("--").and_then(|(_, time)| from_unix_millis(time.parse().ok()?));
+    Holder { token: Some(token.to_owned()), since, is_revoked, ..holder }
+}
+
+/// The token in a notification, which has the value up to its slash.
+pub(crate) fn token(head: &str) -> &str {
+    head.split_once("--").map_or(head, |(token, _)| token)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use super::{Value, owner};
+    use super::{Value, holder, owner};
     use crate::store::{Lock, LockMode};
 
     const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
@@ -81,10 +100,23 @@ mod tests {
     #[test]
     fn only_an_exclusive_lock_whose_caller_does_not_wait_has_a_slash_at_its_end() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
-        let value = |lock: Lock<'_>| Value(&lock).parts().concat();
+        let value = |lock: Lock<'_>| Value(&lock).parts(&mut itoa::Buffer::new()).concat();
         assert_eq!(value(lock), format!("{TOKEN}/test/"));
         assert_eq!(value(Lock { waits: true, ..lock }), format!("{TOKEN}/test"));
+        assert_eq!(value(Lock { asked_at: 17, ..lock }), format!("{TOKEN}--17/test/"));
         assert_eq!(value(Lock { mode: LockMode::Read, ..lock }), format!("{TOKEN}/test"));
+    }
+
+    #[test]
+    fn a_value_tells_what_it_has() {
+        for (marks, since, is_revoked) in
+            [("", 0, false), ("--17", 17, false), (".revoked", 0, true), (".2--17.revoked", 17, true)]
+        {
+            let found = holder(&format!("{TOKEN}{marks}/a--1.revoked/7/+"), LockMode::Exclusive);
+            assert_eq!((found.token.as_deref(), found.owner.as_str()), (Some(TOKEN), "a--1.revoked/7"));
+            assert_eq!((found.since, found.is_revoked), (crate::clock::from_unix_millis(since), is_revoked));
+        }
+        assert_eq!(holder(TOKEN, LockMode::Exclusive).token, None, "another program has set this");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crc::{CRC_16_XMODEM, Crc};
+use futures_util::TryFutureExt;
 use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -21,14 +22,16 @@ use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
 use self::topology::{GRACE, Topology};
 use self::view::SLOTS;
+use super::list::{about, list};
 use super::part::Part;
 use super::server::Server;
 use super::store::Servers;
 use crate::FencingToken;
 use crate::key::encode_hash_tag;
-use crate::store::{Answer, Boxed, Lock, Released, Renewed, StoreError};
+use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
+use crate::stores::redis::protocol::scripts::{STATUS, Script};
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::waiting::Reply;
 use crate::stores::wakeups::Wakeups;
@@ -123,7 +126,7 @@ impl Cluster {
     async fn ask_owner<T>(
         &self,
         lock: &Lock<'_>,
-        ask: for<'a> fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
         let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
         loop {
@@ -246,6 +249,20 @@ impl Servers for Cluster {
 
     async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
         self.ask_owner(lock, |node, lock| Box::pin(node.forget(lock))).await
+    }
+
+    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        self.ask_owner(lock, |node, lock| Box::pin(node.inspect(script, lock))).await
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
+        let pages = self.topology.connect().map_ok(move |()| list(self.topology.owners(), 0, prefix, timeout, status));
+        Box::pin(pages.try_flatten_stream())
+    }
+
+    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
+        Server::findings_of_all(&self.topology.owners(), false, timeout).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {

@@ -6,6 +6,7 @@
 
 mod ask;
 mod node;
+mod operator;
 mod placement;
 mod quorum;
 mod request;
@@ -28,9 +29,11 @@ use super::server::Server;
 use super::store::{MAX_IN_FLIGHT, Servers};
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal, Released, Renewed,
+    Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
 
 /// For how long to wait for the other servers when a majority is connected.
 const GRACE: Duration = Duration::from_millis(250);
@@ -199,7 +202,15 @@ impl Redlock {
         let mut extended: Vec<Lock<'_>> = Vec::new();
         let renewed = |index: usize, held: Result<bool, StoreError>| {
             extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
-            answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
+            let is_revoked = |request: &Request| request.index == index && request.attempt.is_revoked();
+            answer(
+                index,
+                match held {
+                    Ok(true) => Ok(Renewed::Extended),
+                    _ if requests.iter().any(is_revoked) => Err(StoreError::revoked()),
+                    held => held.map(|_| Renewed::Lost),
+                },
+            );
         };
         self.decide(&requests, locks.len(), &mut round, renewed).await;
         self.set_missing(&extended).await;
@@ -302,5 +313,21 @@ impl Store for Redlock {
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         Box::pin(self.mint(lock))
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move { self.inspect(&STATUS, &lock).await })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.list_on_all(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(self.findings(timeout))
     }
 }

@@ -1,5 +1,6 @@
 //! One Redis server, or the primary of a service that sentinels look after.
 
+mod operator;
 mod release;
 
 use std::fmt;
@@ -12,15 +13,16 @@ use redis::Value;
 use tracing::warn;
 
 use self::release::released;
+use super::list::{about, list};
 use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Answer, Lock, Released, Renewed, StoreError};
+use crate::store::{Answer, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
-use crate::stores::redis::protocol::scripts::{MINT, RELEASE, Script};
+use crate::stores::redis::protocol::scripts::{MINT, RELEASE, STATUS, Script};
 use crate::stores::redis::protocol::value::Value as OurValue;
 use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
@@ -192,9 +194,9 @@ impl Server {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
         {
-            return vec![Box::pin(self.save_confirmed(replicas, lock)).await.map(renewed)];
+            return vec![Box::pin(self.save_confirmed(replicas, lock)).await.and_then(renewed)];
         }
-        self.renew_unconfirmed(locks).await.into_iter().map(|answer| answer.map(renewed)).collect()
+        self.renew_unconfirmed(locks).await.into_iter().map(|answer| answer.and_then(renewed)).collect()
     }
 
     async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64, StoreError>> {
@@ -233,8 +235,12 @@ impl Server {
 }
 
 /// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any more.
-fn renewed(answer: i64) -> Renewed {
-    if answer > 0 { Renewed::Extended } else { Renewed::Lost }
+fn renewed(answer: i64) -> Result<Renewed, StoreError> {
+    match answer {
+        1.. => Ok(Renewed::Extended),
+        0 => Ok(Renewed::Lost),
+        _ => Err(StoreError::revoked()),
+    }
 }
 
 impl SendHeartbeats for Server {
@@ -351,6 +357,24 @@ impl Servers for Server {
         let connection = self.connection(self.connect_timeout).await?;
         let removed = connection.on_result("DEL", lock).await?;
         connection.number(&removed).map(|removed| removed == 1)
+    }
+
+    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        self.connection(self.connect_timeout).await?.inspect(script, lock).await
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        list(
+            vec![self],
+            0,
+            prefix,
+            timeout,
+            move |key| async move { self.inspect(&STATUS, &about(&key, timeout)).await },
+        )
+    }
+
+    async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
+        self.findings(false, timeout).await
     }
 
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all, join3};
@@ -13,14 +14,15 @@ use super::cluster::slot;
 use super::part::Part;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, Lost, OnWaitEvent, Refusal, Released, Renewed, Shard, Store, StoreError,
-    Unsupported,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,
+    Renewed, Shard, Store, StoreError, Unsupported,
 };
 use crate::stores::heartbeats::SendHeartbeats;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::connection::Connection;
 use crate::stores::waiting::{Reply, Waiters};
 use crate::stores::wakeups::Wakeups;
@@ -56,6 +58,17 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn result(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<String>, StoreError>> + Send;
 
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool, StoreError>> + Send;
+
+    /// Runs `STATUS` or `REVOKE`.
+    fn inspect(
+        &self,
+        script: &'static Script,
+        lock: &Lock<'_>,
+    ) -> impl Future<Output = Result<LockStatus, StoreError>> + Send;
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a>;
+
+    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Raises the last fencing tokens of locks that are in one slot.
     fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send;
@@ -274,6 +287,27 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { self.servers.forget(&lock).await })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move {
+            match self.servers.inspect(&STATUS, &lock).await {
+                Err(error) if error.is_interrupted() => self.servers.inspect(&STATUS, &lock).await,
+                status => status,
+            }
+        })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        self.servers.list(prefix, timeout)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { self.servers.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(self.servers.diagnose(timeout))
     }
 
     fn run_in_background(&self, _lost: Lost) -> Boxed<'_, ()> {

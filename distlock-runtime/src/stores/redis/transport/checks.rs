@@ -69,7 +69,7 @@ impl Checks {
     }
 
     fn warn_about(&self, info: &str, address: &str) {
-        for (check, finding) in findings(info) {
+        for (check, finding) in Info(info).problems() {
             self.warn(check, &finding, address);
         }
     }
@@ -83,30 +83,43 @@ impl Checks {
     }
 }
 
-fn findings(info: &str) -> Vec<(ServerCheck, String)> {
-    let field = |name: &str| info.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'));
-    let mut findings = Vec::new();
-    if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED)) {
-        let text = format!("Redis {version} is older than 7.0, with which distlock is tested");
-        findings.push((ServerCheck::Version, text));
+/// The answer to `INFO`.
+pub(crate) struct Info<'a>(pub(crate) &'a str);
+
+impl Info<'_> {
+    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
     }
-    if let Some(policy) = field("maxmemory_policy").filter(|policy| *policy != "noeviction") {
-        let text = format!(
-            "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks that are held; set `noeviction`"
-        );
-        findings.push((ServerCheck::Eviction, text));
+
+    /// Redis turns its append-only file off while it loads data, whatever its configuration says.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.field("loading") == Some("1") || self.field("async_loading") == Some("1")
     }
-    if field("role") == Some("slave") {
-        let text = "this Redis is a replica, and refuses locks until it is promoted; connect to its primary";
-        findings.push((ServerCheck::Role, text.to_owned()));
+
+    /// What is dangerous. The fix follows the last semicolon.
+    pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
+        let field = |name| self.field(name);
+        let mut findings = Vec::new();
+        if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED)) {
+            let text = format!("Redis {version} is older than 7.0, with which distlock is tested");
+            findings.push((ServerCheck::Version, text));
+        }
+        if let Some(policy) = field("maxmemory_policy").filter(|policy| *policy != "noeviction") {
+            let text = format!(
+                "Redis has `maxmemory-policy {policy}`: when memory is short, it deletes locks that are held; set `noeviction`"
+            );
+            findings.push((ServerCheck::Eviction, text));
+        }
+        if field("role") == Some("slave") {
+            let text = "this Redis is a replica, and refuses locks until it is promoted; connect to its primary";
+            findings.push((ServerCheck::Role, text.to_owned()));
+        }
+        if field("aof_enabled") == Some("0") && !self.is_loading() {
+            let text = "Redis has `appendonly no`: after a restart, two callers can hold the same lock, and saved results are gone; set `appendonly yes`";
+            findings.push((ServerCheck::Persistence, text.to_owned()));
+        }
+        findings
     }
-    // Redis turns its append-only file off while it loads data, whatever its configuration says.
-    let is_loading = field("loading") == Some("1") || field("async_loading") == Some("1");
-    if field("aof_enabled") == Some("0") && !is_loading {
-        let text = "Redis has `appendonly no`: after a restart, two callers can hold the same lock, and saved results are gone; set `appendonly yes`";
-        findings.push((ServerCheck::Persistence, text.to_owned()));
-    }
-    findings
 }
 
 #[cfg(test)]
@@ -117,15 +130,15 @@ mod tests {
     fn a_sound_server_is_not_worth_a_word() {
         let sound =
             "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
-        assert!(findings(sound).is_empty());
-        assert!(findings("").is_empty());
+        assert!(Info(sound).problems().is_empty());
+        assert!(Info("").problems().is_empty());
     }
 
     #[test]
     fn only_persistence_is_skipped_while_loading() {
         let checks = |state: &str| -> Vec<_> {
             let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
-            findings(&info).into_iter().map(|(check, _)| check).collect()
+            Info(&info).problems().into_iter().map(|(check, _)| check).collect()
         };
         assert_eq!(checks("loading:1\r\nasync_loading:0"), [ServerCheck::Eviction]);
         assert_eq!(checks("loading:0\r\nasync_loading:1"), [ServerCheck::Eviction]);
@@ -134,7 +147,8 @@ mod tests {
 
     #[test]
     fn each_danger_is_named() {
-        let found = findings("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n");
+        let found =
+            Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems();
         let told = [
             (ServerCheck::Version, "6.2.14"),
             (ServerCheck::Eviction, "allkeys-lru"),

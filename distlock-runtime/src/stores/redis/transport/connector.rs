@@ -16,9 +16,10 @@ use super::client::with_login;
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
-use crate::store::StoreError;
+use crate::store::{Finding, StoreError};
 use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
 use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::value;
 use crate::stores::wakeups::Wakeups;
 use crate::stores::{Credentials, CredentialsProvider};
 
@@ -83,6 +84,21 @@ impl Connector {
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
+    }
+
+    /// Judges whether the connections are encrypted.
+    pub(crate) fn transport(&self) -> Finding {
+        let clients = match &self.target {
+            Target::Server(client) | Target::Node(client) => std::slice::from_ref(&**client),
+            Target::Service(service) => &service.sentinels,
+        };
+        let addresses = || clients.iter().map(|client| client.get_connection_info().addr());
+        let is_tls = addresses().all(|address| matches!(address, ConnectionAddr::TcpTls { .. }));
+        let hosts = addresses().filter_map(|address| match address {
+            ConnectionAddr::Tcp(host, _) => Some(host.as_str()),
+            _ => None,
+        });
+        Finding::of_transport(is_tls, hosts, "turn TLS on at the server, and write `rediss` in the URL")
     }
 
     /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
@@ -164,7 +180,7 @@ impl Connector {
             .await
         };
         while let Some(message) = next().await {
-            wakeups.wake(&String::from_utf8_lossy(message.get_payload_bytes()));
+            wakeups.wake(value::token(&String::from_utf8_lossy(message.get_payload_bytes())));
         }
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }

@@ -27,7 +27,7 @@ const GRACE: Duration = Duration::from_millis(100);
 /// A service: several servers, one of which is the primary, and the sentinels that know which one.
 pub(crate) struct Service {
     name: String,
-    sentinels: Vec<Client>,
+    pub(super) sentinels: Vec<Client>,
     /// The addresses of the sentinels, for messages.
     names: Vec<String>,
     /// The settings of connections to the primary.

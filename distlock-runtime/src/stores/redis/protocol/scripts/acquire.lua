@@ -28,6 +28,7 @@ end
 
 -- include fence
 -- include attempts
+-- include value
 
 if type(value) == 'table' then
   -- include reservation
@@ -44,8 +45,7 @@ end
 if value and is_earlier(value, ARGV[1]) then
   value = false
 end
--- Our value may have the sign that others wait.
-if value ~= false and value ~= ARGV[1] and value ~= ARGV[1] .. '+' then
+if value ~= false and state_of(value, ARGV[1]) ~= 'held' then
   return {0, string.sub(value, 1, 400), redis.call('PTTL', KEYS[1]), 0, 0}
 end
 local fence = ''

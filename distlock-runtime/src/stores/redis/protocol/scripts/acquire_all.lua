@@ -38,6 +38,7 @@ end
 
 -- include fence
 -- include attempts
+-- include value
 -- include reservation
 -- include shares
 -- include queue

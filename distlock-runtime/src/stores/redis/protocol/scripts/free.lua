@@ -7,13 +7,13 @@
 --
 -- Returns  1 if the lock was released, 0 if it was not ours
 
+-- include value
+
 if ARGV[2] then
   -- include shares
   return release_share(KEYS[1], ARGV[2], ARGV[1], milliseconds())
 end
-local held = redis.call('GET', KEYS[1])
--- Our value may have the sign that others wait.
-if held == ARGV[1] or held == ARGV[1] .. '+' then
+if state_of(redis.call('GET', KEYS[1]), ARGV[1]) then
   return redis.call('DEL', KEYS[1])
 end
 return 0

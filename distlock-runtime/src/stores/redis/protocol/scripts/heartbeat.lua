@@ -8,6 +8,7 @@
 --
 -- Returns  for each waiter who is in its way, and for how many milliseconds yet. With -1, the waiter has to run wait.lua
 
+-- include value
 -- include reservation
 -- include shares
 -- include queue

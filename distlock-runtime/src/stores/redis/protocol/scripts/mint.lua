@@ -8,9 +8,9 @@
 -- Returns  the fencing token, or 0 if the lock is not ours
 
 -- include fence
+-- include value
 
-local held = redis.call('GET', KEYS[1])
-if held ~= ARGV[1] and held ~= ARGV[1] .. '+' then
+if not state_of(redis.call('GET', KEYS[1]), ARGV[1]) then
   return 0
 end
 local token = next_fence(KEYS[2], ARGV[2])

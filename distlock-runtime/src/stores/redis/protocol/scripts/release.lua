@@ -1,5 +1,5 @@
--- Releases a lock that is still ours, or a share of it, and gives up our place in its queue. If others wait, the lock goes to those
--- who can have it next. If the call has a result, that is saved first.
+-- Releases a lock that is still ours, or a share of it, revoked or not, and gives up our place in its queue. If others wait, the lock goes
+-- to those who can have it next. If the call has a result, that is saved first.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its queue
@@ -13,12 +13,13 @@
 --
 -- Returns  1 if the lock was released, also by an earlier request that has saved the same result, 2 if only a place was given up, 0 if nothing was ours
 
+-- include value
+
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
 local value, store, kind = ARGV[1], ARGV[2] or '', ARGV[3] or ''
 local result = KEYS[4]
 if result then
-  local held = redis.call('GET', lock)
-  if held == value or held == value .. '+' then
+  if state_of(redis.call('GET', lock), value) then
     redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
   elseif redis.call('GET', result) == ARGV[4] then
     return 1
@@ -28,8 +29,7 @@ end
 -- name, the lock must be released all the same.
 local queued = redis.call('PTTL', queue) ~= -2 and type(redis.pcall('ZCARD', queue)) ~= 'table'
 if kind == '' and not queued then
-  local held = redis.call('GET', lock)
-  if held == value or held == value .. '+' then
+  if state_of(redis.call('GET', lock), value) then
     return redis.call('DEL', lock)
   end
   return 0
@@ -52,7 +52,7 @@ end
 local freed = 0
 if kind ~= '' then
   freed = release_share(lock, kind, value, now)
-elseif is_held_by(lock, kind, value, now) then
+elseif state_of(ask('GET', lock), value) then
   freed = redis.call('DEL', lock)
 end
 if queued and result and freed == 1 then

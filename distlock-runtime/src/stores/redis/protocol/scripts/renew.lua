@@ -8,12 +8,18 @@
 -- ARGV[4]  for how many milliseconds to keep it
 -- ARGV[5]  1 to save the result also if nobody has the lock, and it has none; else 0
 --
--- Returns  1 if the lock was extended, 2 if it was not, but the result is saved, 0 if the lock is not ours
+-- Returns  1 if the lock was extended, 2 if it was not, but the result is saved, 0 if the lock is not ours, -1 if it is revoked. A
+--          revoked holder that saves its result gets 1, and no more time
+
+-- include value
 
 local held = redis.call('GET', KEYS[1])
--- Our value may have the sign that others wait.
-if held == ARGV[1] or held == ARGV[1] .. '+' then
-  local extended = redis.call('PEXPIRE', KEYS[1], ARGV[2])
+local state = state_of(held, ARGV[1])
+if state == 'revoked' and not KEYS[2] then
+  return -1
+end
+if state then
+  local extended = redis.call('PEXPIRE', KEYS[1], state == 'held' and ARGV[2] or math.max(1, redis.call('PTTL', KEYS[1])))
   if KEYS[2] then
     redis.call('SET', KEYS[2], ARGV[3], 'PX', ARGV[4])
   end

@@ -5,13 +5,14 @@
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  the kind of share
 --
--- Returns  1 if the share was extended, 0 if it is not ours
+-- Returns  1 if the share was extended, 0 if it is not ours, -1 if it is revoked
 
+-- include value
 -- include shares
 
 local now = milliseconds()
 if not is_held_by(KEYS[1], ARGV[3], ARGV[1], now) then
-  return 0
+  return is_held_by(KEYS[1], ARGV[3], revoked(ARGV[1]), now) and -1 or 0
 end
 set_share(KEYS[1], ARGV[3], ARGV[1], tonumber(ARGV[2]), now)
 return 1

@@ -30,6 +30,7 @@ if redis.call('EXISTS', lock, queue, reservation) == 0 then
   redis.call('DEL', lock)
 end
 
+-- include value
 -- include reservation
 -- include shares
 -- include queue

@@ -18,6 +18,7 @@
 --          milliseconds yet or -1 for something that is no lock, 0, 1 if we are the first in the queue}
 
 -- include fence
+-- include value
 -- include reservation
 -- include shares
 -- include queue
@@ -72,7 +73,13 @@ if ours or (not who and head == member) then
   -- comes before the place is given up: an empty queue is gone, and a cluster that moves the slot then has no answer about it.
   local standing = redis.call('ZCARD', queue)
   local others = standing - leave(queue, member)
-  take(lock, kind, value, ttl, now)
+  if kind == '' then
+    -- The value gets the time of the grant in place of that of our arrival.
+    local granted = string.gsub(value, '^([^/]-%-%-)%d+', '%1' .. string.format('%.0f', now))
+    redis.call('SET', lock, granted, 'PX', math.max(ttl, redis.call('PTTL', lock)))
+  else
+    set_share(lock, kind, value, ttl, now)
+  end
   if fenced then
     fence = mint(fences, fence)
   end

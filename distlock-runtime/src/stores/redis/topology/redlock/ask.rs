@@ -148,7 +148,13 @@ pub(super) async fn renew(
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(place)).collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
-    let answers = answers.into_iter().zip(probes).map(|(answer, probe)| {
+    let answers = answers.into_iter().zip(probes).zip(requests.iter()).map(|((answer, probe), request)| {
+        if answer.as_ref().is_err_and(StoreError::is_revoked) {
+            // The value is still there, and has to be released.
+            question.answered(&Ok(()));
+            request.attempt.was_revoked();
+            return Ok(false);
+        }
         question.answered(&answer);
         if let Ok(Renewed::Lost) = answer {
             probe.found_nothing();

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::clock::unix_millis;
 use crate::store::Lock;
 use crate::stores::notes::Notes;
 
@@ -30,6 +31,9 @@ struct Placement {
 pub(super) struct Attempt {
     /// The token in the value: that of the lock, with a number behind it from the second attempt on.
     pub(super) token: String,
+    pub(super) asked_at: u64,
+    /// Whether a server has said so.
+    revoked: AtomicBool,
     /// One for each server.
     votes: Mutex<Vec<Vote>>,
     /// Whether nobody may set the value any more.
@@ -130,7 +134,8 @@ impl Placements {
 impl Attempt {
     fn new(token: String, servers: usize) -> Attempt {
         let votes = Mutex::new(vec![Vote::default(); servers]);
-        Attempt { token, votes, closed: AtomicBool::new(false), granted: AtomicBool::new(false) }
+        let (closed, granted, revoked) = Default::default();
+        Attempt { token, asked_at: unix_millis(), revoked, votes, closed, granted }
     }
 
     fn votes(&self) -> MutexGuard<'_, Vec<Vote>> {
@@ -171,6 +176,14 @@ impl Attempt {
     /// The attempt has brought the lock.
     pub(super) fn succeeds(&self) {
         self.granted.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn was_revoked(&self) {
+        self.revoked.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_revoked(&self) -> bool {
+        self.revoked.load(Ordering::SeqCst)
     }
 
     /// The server has set the value.

@@ -10,7 +10,7 @@ use crate::store::{Lock, StoreError};
 /// A request about one value of a lock. It outlives the call, because servers may answer after a majority has.
 pub(super) struct Request {
     /// The place of the lock among those that the caller asks for.
-    index: usize,
+    pub(super) index: usize,
     key: String,
     owner: String,
     ttl: Duration,
@@ -53,7 +53,7 @@ impl Request {
     pub(super) fn lock(&self) -> Lock<'_> {
         let timeout = self.timeout.min(self.until.saturating_since(Time::now()));
         let lock = Lock::new(&self.key, &self.attempt.token, self.ttl);
-        Lock { owner: &self.owner, timeout, fenced: self.fenced, ..lock }
+        Lock { owner: &self.owner, timeout, fenced: self.fenced, asked_at: self.attempt.asked_at, ..lock }
     }
 }
 

@@ -3,9 +3,9 @@
 
 -- Whether a value belongs to an earlier attempt than ours.
 local function is_earlier(value, ours)
-  local attempt = tonumber(string.match(ours, '^%.(%d+)/', 37))
+  local attempt = tonumber(string.match(ours, '^%.(%d+)', 37))
   if not attempt or string.sub(value, 1, 36) ~= string.sub(ours, 1, 36) then
     return false
   end
-  return (tonumber(string.match(value, '^%.(%d+)/', 37)) or 1) < attempt
+  return (tonumber(string.match(value, '^%.(%d+)', 37)) or 1) < attempt
 end

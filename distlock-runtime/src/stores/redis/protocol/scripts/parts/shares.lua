@@ -3,7 +3,7 @@
 -- `<kind>:<value>`. The kind is `r` for a reader and `p<permits>` for a permit. The score is the millisecond in which the share
 -- expires. Permits also have counters: `#<permits>`, whose score is COUNTS plus the number of holders that asked for so many permits.
 --
--- The kind of an exclusive lock is an empty text. These functions need those of `reservation`.
+-- The kind of an exclusive lock is an empty text. These functions need those of `value` and `reservation`.
 
 -- The sign that others wait. It is added to the value of an exclusive lock, so that its holder need not look for a queue when it releases
 -- the lock. A value that ends with a slash says that its holder knows the sign.
@@ -26,6 +26,8 @@ local function ask(command, name, ...)
     -- The same command again ends the script with an error that names the line.
     if command == 'GET' then
       redis.call('GET', name)
+    elseif command == 'GETRANGE' then
+      redis.call('GETRANGE', name, ...)
     elseif command == 'ZRANGE' then
       redis.call('ZRANGE', name, ...)
     end
@@ -195,11 +197,10 @@ local function obstacle(lock, reservation, kind, now)
   return nil
 end
 
--- Whether the lock, or a share of it, is held by a value. The value may have the sign that others wait.
+-- Whether the lock, or a share of it, is held by a value, and isn't revoked.
 local function is_held_by(lock, kind, value, now)
   if kind == '' then
-    local held = ask('GET', lock)
-    return held == value or held == value .. WAITED
+    return state_of(ask('GET', lock), value) == 'held'
   end
   local expires = ask('ZSCORE', lock, kind .. ':' .. value)
   return expires and tonumber(expires) > now or false
@@ -231,11 +232,15 @@ local function take(lock, kind, value, ttl, now)
   end
 end
 
--- Releases a share. The other shares last as long as before, and the set as long as the last of them. Returns 1 if the share had not
--- expired. All commands that read come first: an empty set is gone, and a cluster that moves the slot then has no answer about it.
+-- Releases a share, revoked or not. The other shares last as long as before, and the set as long as the last of them. Returns 1 if the share
+-- had not expired. All commands that read come first: an empty set is gone, and a cluster that moves the slot then has no answer about it.
 local function release_share(lock, kind, value, now)
   local share = kind .. ':' .. value
   local expires = tonumber(ask('ZSCORE', lock, share))
+  if not expires then
+    share = revoked(share)
+    expires = tonumber(ask('ZSCORE', lock, share))
+  end
   if not expires then
     return 0
   end

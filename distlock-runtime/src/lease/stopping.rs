@@ -1,0 +1,59 @@
+//! Tells long-running work that it should end.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+
+use futures_util::future::select_all;
+
+use super::Lease;
+
+#[derive(Default)]
+pub(super) struct Stop {
+    is_shutting_down: AtomicBool,
+    /// Most leases have nobody to wake at their release.
+    is_awaited: AtomicBool,
+}
+
+impl Lease {
+    /// Waits until the work should end: the lock manager has begun to [shut down](crate::LockManager::shutdown), or the lock is lost or
+    /// released.
+    ///
+    /// During a shutdown the lock stays held until the work returns, or until the deadline. So there is time to clean up.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future and call this again.
+    pub async fn stopping(&self) {
+        select_all(self.roots().into_iter().map(|root| Box::pin(root.own_stop()))).await;
+    }
+
+    /// Returns `true` if [`stopping`](Self::stopping) would return at once.
+    pub fn is_stopping(&self) -> bool {
+        self.check().is_err() || self.roots().iter().any(|root| root.0.stop.is_shutting_down.load(Ordering::SeqCst))
+    }
+
+    async fn own_stop(&self) {
+        self.0.stop.is_awaited.store(true, Ordering::Relaxed);
+        // With the other fence, either this sees the release, or the release sees this.
+        fence(Ordering::SeqCst);
+        loop {
+            let mut changed = pin!(self.0.lost.notified());
+            changed.as_mut().enable();
+            if self.is_stopping() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    pub(super) fn wake_stopping(&self) {
+        fence(Ordering::SeqCst);
+        if self.0.stop.is_awaited.load(Ordering::Relaxed) {
+            self.0.lost.notify_waiters();
+        }
+    }
+
+    pub(super) fn note_shutdown(&self) {
+        self.0.stop.is_shutting_down.store(true, Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,137 @@
+//! Checks a store's setup: its own settings, and what every store must allow.
+
+use std::slice::from_ref;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+
+use crate::clock::Time;
+use crate::store::{Acquired, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
+use crate::token::Token;
+use crate::{LockManager, task};
+
+/// The median of this many pings is the latency.
+const PINGS: usize = 9;
+
+const PROBE_TTL: Duration = Duration::from_secs(20);
+
+impl LockManager {
+    /// Checks whether the store is set up for locks, and says what to change: version, permissions, eviction, persistence, replicas,
+    /// pooler, compaction, TLS and latency, as far as the store has them. Locks aren't safe if a finding has [`Severity::Error`].
+    ///
+    /// To test the permissions, this takes and frees locks whose keys begin with `distlock-doctor:`. It changes nothing else.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, such a lock may stay for 20 seconds.
+    pub async fn diagnose(&self) -> Vec<Finding> {
+        let (store, timeout) = (&*self.engine.store, self.operator_timeout());
+        if let Err(error) = store.connect().await {
+            return vec![Finding::error("connection", error.to_string(), "check the URL, the network and the server")];
+        }
+        let mut findings = store.diagnose(timeout).await;
+        let (key, token) = (format!("distlock-doctor:{}", task::uuid()), Token::new(false));
+        let lock = Lock { owner: &self.engine.owner, timeout, ..Lock::new(&key, token.as_str(), PROBE_TTL) };
+        match cycle(store, lock, async || Ok(())).await {
+            Ok(()) => {
+                findings.extend(features(store, lock).await);
+                findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
+            }
+            Err(error) => findings.push(refused(Severity::Error, "locks", &error)),
+        }
+        findings
+    }
+}
+
+/// Tries each feature that the store has, each with a key of its own.
+async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
+    let keys = ["fenced", "shared", "result", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
+    let [fenced, shared, result, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
+    let save = Some(Save { result: "{}", keep: PROBE_TTL, late: false });
+    let (mut failures, nothing) = (Vec::new(), async || Ok(()));
+    for (feature, lock) in [
+        ("fencing tokens", Lock { fenced: true, ..fenced }),
+        ("readers and permits", Lock { mode: LockMode::Permits(2), ..shared }),
+        ("idempotent calls", Lock { idempotent: true, save, ..result }),
+    ] {
+        if store.check(&lock).is_ok() {
+            failures.extend(cycle(store, lock, nothing).await.err().map(|error| (feature, error)));
+        }
+    }
+    let inspect = async || store.status(revoked).await.and(store.revoke(revoked).await).map(drop);
+    failures.extend(cycle(store, revoked, inspect).await.err().map(|error| ("`status` and `revoke`", error)));
+    failures.extend(store.list(lock.key, lock.timeout).try_next().await.err().map(|error| ("lists", error)));
+    failures.extend(wait(store, Lock { waits: true, ..queue }).await.err().map(|error| ("queues", error)));
+    if failures.is_empty() {
+        return vec![Finding::ok("permissions", "locks and all their features work")];
+    }
+    failures.iter().map(|(feature, error)| refused(Severity::Warning, feature, error)).collect()
+}
+
+/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and forgotten.
+async fn cycle<F: Future<Output = Result<(), StoreError>>>(
+    store: &dyn Store,
+    lock: Lock<'_>,
+    held: impl FnOnce() -> F,
+) -> Result<(), StoreError> {
+    let (plain, locks) = ([Lock { save: None, ..lock }], [lock]);
+    let worked = async {
+        granted(&store.acquire(&plain).await?)?;
+        let failure = OnceLock::new();
+        store.renew(&plain, &|_, answer| note(&failure, answer)).await;
+        failure.into_inner().map_or(Ok(()), Err)?;
+        held().await
+    };
+    let worked = worked.await;
+    let released = release(store, &locks).await;
+    let forgotten = if lock.save.is_some() { store.forget(lock).await.map(drop) } else { Ok(()) };
+    worked.and(released).and(forgotten)
+}
+
+async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
+    let Some(waiting) = store.wait(lock, &|_| ()) else { return Ok(()) };
+    let late = |_| Err(StoreError::unanswered("a free lock wasn't granted in time"));
+    let waited = tokio::time::timeout(lock.timeout, waiting).await.unwrap_or_else(late);
+    waited.and_then(|acquired| granted(&acquired)).and(release(store, from_ref(&lock)).await)
+}
+
+async fn release(store: &dyn Store, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+    let failure = OnceLock::new();
+    store.release(locks, &|_, answer| note(&failure, answer)).await;
+    failure.into_inner().map_or(Ok(()), Err)
+}
+
+fn note<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
+    if let Err(error) = answer {
+        failure.get_or_init(|| error);
+    }
+}
+
+fn granted(acquired: &Acquired) -> Result<(), StoreError> {
+    if matches!(acquired, Acquired::Granted(_)) { Ok(()) } else { Err(StoreError::permanent("a new key is busy")) }
+}
+
+async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -> Finding {
+    let mut times = Vec::with_capacity(PINGS);
+    for _ in 0..PINGS {
+        let begin = Time::now();
+        if let Err(error) = store.ping(lock).await {
+            return Finding::warning("latency", error.to_string(), "check the network and the server's load");
+        }
+        times.push(Time::now().saturating_since(begin));
+    }
+    times.sort_unstable();
+    let median = times.get(PINGS / 2).copied().unwrap_or_default();
+    let found = format!("a request takes {median:.1?}");
+    if median <= command_timeout / 4 {
+        return Finding::ok("latency", found);
+    }
+    let fix = format!("move the store closer, or raise `command_timeout` from {command_timeout:?}, and `ttl` with it");
+    Finding::warning("latency", found, fix)
+}
+
+fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
+    let fix = "grant the right or change the setting that the store names; the guide to the store lists what it needs";
+    Finding::problem(severity, "permissions", format!("{what} don't work: {error}"), fix)
+}

@@ -1,0 +1,74 @@
+//! Leader election.
+
+use std::time::Duration;
+
+use super::LockRequest;
+use crate::call::{LeaseCell, Prepared, by_outcome, run};
+use crate::request::Identity;
+use crate::{Lease, LockError, LostReason};
+
+/// The pause before the next campaign. It lets other candidates go first, and spares a store that refuses.
+const PAUSE: Duration = Duration::from_secs(1);
+
+impl LockRequest {
+    /// Campaigns for leadership, and runs `task` for each term. Of all processes that call this with the same key, one leads.
+    ///
+    /// This waits without a deadline, also through outages of the store. When the lock is lost or revoked, the task is stopped at its next
+    /// `.await`, and this campaigns again. With [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first.
+    ///
+    /// When the task returns, the lock goes to the next candidate at once, and this returns its output. Have the task return after
+    /// [`Lease::stopping`], so that it can clean up during a [shutdown](crate::LockManager::shutdown). A shutdown that finds no task running,
+    /// or has to stop it at its deadline, gives `None`.
+    ///
+    /// # Errors
+    ///
+    /// Only those that a further campaign would repeat: [`LockError::InvalidKey`], [`LockError::InvalidOption`] (also for `wait` and
+    /// `retry`), [`LockError::ForeignValue`], and those of a nested call. Failures of the store are logged.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the task is dropped, too, and the lock is freed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = LockManager::in_memory();
+    /// let leader = tokio::spawn(locks.lock("consumer").lead(|lease| async move {
+    ///     while !lease.is_stopping() {
+    ///         // Consume a message.
+    ///         # tokio::task::yield_now().await;
+    ///     }
+    /// }));
+    /// # tokio::task::yield_now().await;
+    /// locks.shutdown(Duration::from_secs(10)).await;
+    /// leader.await??;
+    /// # Ok(()) }
+    /// ```
+    pub async fn lead<F: Future>(self, mut task: impl FnMut(Lease) -> F) -> Result<Option<F::Output>, LockError> {
+        let LockRequest { engine, keys, options } = self;
+        let options = options.leading()?;
+        engine.watchdog.ensure_not_forked()?;
+        let mut ready = engine.ensure_open();
+        while ready.is_ok() {
+            let request = LockRequest { engine: engine.clone(), keys: keys.clone(), options };
+            let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
+            let lease = || cell.get().cloned().unwrap_or_else(Lease::none);
+            let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
+            match run(|| Ok(prepared), async { Ok(task(lease()).await) }, by_outcome()).await {
+                Ok(output) if lease().check() == Err(LostReason::Released) => return Ok(Some(output)),
+                Ok(_) | Err(LockError::Lost { .. } | LockError::Store { .. } | LockError::ShuttingDown) => {}
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(error),
+            }
+            ready = engine.pause(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0)).await;
+        }
+        match ready {
+            Err(LockError::ShuttingDown) => Ok(None),
+            other => other.map(|()| None),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Looking at locks, and taking them from their holders.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+
+use crate::key::Key;
+use crate::store::{Holder, Lock, LockStatus, StoreError};
+use crate::{LockError, LockManager, events};
+
+/// These requests do more than those of a call, and no lease depends on them.
+const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl LockManager {
+    /// Tells who holds the lock on `key`, since when and for how long yet, who waits for it, and whether it has a saved result.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidKey`] if it isn't a key.
+    /// - [`LockError::ForeignValue`] if the key contains something that isn't a lock.
+    /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::builder().url("memory://").owner("web-1").build().await?;
+    /// let _guard = locks.lock("order:42").acquire().await?;
+    /// assert_eq!(locks.status("order:42").await?.holders[0].owner, "web-1");
+    /// # Ok(()) }
+    /// ```
+    pub async fn status(&self, key: impl Into<String>) -> Result<LockStatus, LockError> {
+        let key = Key::new(key.into())?;
+        self.engine.store.status(self.about(&key)).await.map_err(|error| failed("look at", &key, error))
+    }
+
+    /// Lists the locks that are held and whose keys begin with `prefix`, each once and in no order. Keys that only have a saved result
+    /// aren't listed.
+    ///
+    /// The list is read page by page, while you go through it, so the server goes on serving others. It is no snapshot: it has every lock
+    /// that is held all the time, and may have those that come or go meanwhile.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let _guard = locks.lock_all(["order:1", "order:2", "report"]).acquire().await?;
+    ///
+    /// let mut orders = locks.list("order:");
+    /// while let Some(lock) = orders.next_lock().await? {
+    ///     println!("{} has {} holders", lock.key, lock.holders.len());
+    /// }
+    /// assert_eq!(locks.list("").into_vec().await?.len(), 3);
+    /// # Ok(()) }
+    /// ```
+    pub fn list<'a>(&'a self, prefix: &'a str) -> LockList<'a> {
+        let failed = |source| LockError::Store { operation: "list the locks".to_owned(), attempts: 1, source };
+        let pages = self.engine.store.list(prefix, self.operator_timeout()).map_err(failed);
+        LockList(pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed())
+    }
+
+    /// Takes the lock on `key` from all its holders, without giving it a second one. Returns these holders, or none if the lock is free.
+    ///
+    /// A holder's next renewal fails, so within a third of its `ttl` its function stops with
+    /// [`LostReason::Revoked`](crate::LostReason::Revoked). The next caller gets the lock when the holder has released it, or when its lease
+    /// has run out. This method doesn't wait for that.
+    ///
+    /// A function that finishes before that renewal succeeds, and its result is saved. If it has handed the lock to the next call of its
+    /// process, that one is stopped. A holder with an older version of distlock stops with
+    /// [`LostReason::Gone`](crate::LostReason::Gone), saves no result, and leaves its lease to run out.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`status`](Self::status). [`LockError::Store`] also if another client than distlock holds the lock, or a PostgreSQL
+    /// transaction keeps it.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, or the store doesn't answer, any of the holders may be revoked.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockManager, LostReason};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let guard = locks.lock("order:42").ttl(Duration::from_secs(3)).acquire().await?;
+    /// assert_eq!(locks.revoke("order:42").await?.len(), 1);
+    /// assert_eq!(guard.lease().lost().await, LostReason::Revoked);
+    /// # Ok(()) }
+    /// ```
+    pub async fn revoke(&self, key: impl Into<String>) -> Result<Vec<Holder>, LockError> {
+        let key = Key::new(key.into())?;
+        let holders =
+            self.engine.store.revoke(self.about(&key)).await.map_err(|error| failed("revoke", &key, error))?;
+        let (revoked, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|holder| holder.is_revoked);
+        events::revoked(self.engine.shown_keys, &key, &revoked);
+        let text = match others.first() {
+            None => return Ok(revoked),
+            Some(Holder { owner, is_kept_by_transaction: true, .. }) => {
+                format!("an open transaction of {owner} keeps it; end that with `pg_terminate_backend`")
+            }
+            Some(Holder { owner, .. }) => {
+                format!("its holder, {owner}, isn't distlock and wouldn't notice; stop that program")
+            }
+        };
+        Err(failed("revoke", &key, StoreError::permanent(text)))
+    }
+
+    pub(super) fn operator_timeout(&self) -> Duration {
+        self.engine.defaults.command_timeout.max(SHORTEST_TIMEOUT)
+    }
+
+    fn about<'a>(&self, key: &'a Key) -> Lock<'a> {
+        Lock { timeout: self.operator_timeout(), ..Lock::new(key.as_str(), "", Duration::ZERO) }
+    }
+}
+
+fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
+    if source.is_foreign() {
+        return LockError::ForeignValue { key: key.to_string(), found: source.to_string() };
+    }
+    LockError::Store { operation: format!("{verb} lock `{key}`"), attempts: 1, source }
+}
+
+/// Yields the locks of [`LockManager::list`]. It is also a `Stream`. It ends after an error, and you can drop it at any time.
+#[must_use = "nothing is read until the list is awaited"]
+pub struct LockList<'a>(BoxStream<'a, Result<LockStatus, LockError>>);
+
+impl LockList<'_> {
+    /// Returns the next lock, or `None` after the last one.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Store`] if the store can't be reached, or refuses the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, no lock is skipped.
+    pub async fn next_lock(&mut self) -> Result<Option<LockStatus>, LockError> {
+        self.0.try_next().await
+    }
+
+    /// Returns all further locks.
+    ///
+    /// # Errors
+    ///
+    /// As for [`next_lock`](Self::next_lock).
+    pub async fn into_vec(self) -> Result<Vec<LockStatus>, LockError> {
+        self.0.try_collect().await
+    }
+}
+
+impl Stream for LockList<'_> {
+    type Item = Result<LockStatus, LockError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for LockList<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockList").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,103 @@
+//! What a check of a store's setup has found.
+
+use crate::text::OneLine;
+
+/// Describes the outcome of one check of [`LockManager::diagnose`](crate::LockManager::diagnose). It contains no secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Finding {
+    /// What was checked, such as `version`, `permissions`, `eviction`, `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
+    pub check: &'static str,
+    /// How bad it is.
+    pub severity: Severity,
+    /// The server that it is about, if the store has several.
+    pub server: Option<String>,
+    /// What was found.
+    pub found: String,
+    /// What to change. `None` if all is well.
+    pub fix: Option<String>,
+}
+
+/// Tells how bad a [`Finding`] is, in rising order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Severity {
+    /// All is well.
+    Ok,
+    /// The server doesn't tell.
+    Unknown,
+    /// Locks work, but a feature doesn't, or there is a risk that you may want to accept.
+    Warning,
+    /// Locks don't work, or a restart or a full memory can give a lock two holders.
+    Error,
+}
+
+impl Finding {
+    /// Reports that all is well.
+    pub fn ok(check: &'static str, found: impl Into<String>) -> Finding {
+        let found = OneLine(&found.into()).to_string();
+        Finding { check, severity: Severity::Ok, server: None, found, fix: None }
+    }
+
+    /// Reports a problem, and what to change.
+    pub fn problem(
+        severity: Severity,
+        check: &'static str,
+        found: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Finding {
+        Finding { severity, fix: Some(fix.into()), ..Finding::ok(check, found) }
+    }
+
+    pub(crate) fn unknown(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding::problem(Severity::Unknown, check, found, fix)
+    }
+
+    pub(crate) fn warning(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding::problem(Severity::Warning, check, found, fix)
+    }
+
+    pub(crate) fn error(check: &'static str, found: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding::problem(Severity::Error, check, found, fix)
+    }
+
+    /// Judges the number of a cluster's voting members.
+    #[cfg(any(feature = "etcd", feature = "zookeeper"))]
+    pub(crate) fn of_quorum(members: usize) -> Finding {
+        match members {
+            ..3 => {
+                Finding::warning("replicas", format!("{members} voting, so none may fail"), "run three or five members")
+            }
+            _ => Finding::ok("replicas", format!("{members} voting, of which {} may fail", (members - 1) / 2)),
+        }
+    }
+
+    /// Judges a connection. Without TLS, only one within this machine is fine.
+    pub(crate) fn of_transport<'a>(is_tls: bool, mut hosts: impl Iterator<Item = &'a str>, fix: &str) -> Finding {
+        let is_local = |host: &str| {
+            let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+            host == "localhost" || host.starts_with('/') || address.is_ok_and(|address| address.is_loopback())
+        };
+        if is_tls {
+            Finding::ok("tls", "the connection is encrypted")
+        } else if hosts.all(is_local) {
+            Finding::ok("tls", "the connection stays within this machine")
+        } else {
+            Finding::warning("tls", "keys, results and the login cross the network without encryption", fix)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_text_is_fine_only_within_the_machine() {
+        let severity = |is_tls, hosts: &[&str]| Finding::of_transport(is_tls, hosts.iter().copied(), "").severity;
+        assert_eq!(severity(false, &["localhost", "127.0.0.2", "[::1]", "/run/redis.sock"]), Severity::Ok);
+        assert_eq!(severity(false, &["localhost", "db.example"]), Severity::Warning);
+        assert_eq!(severity(false, &["192.0.2.1"]), Severity::Warning);
+        assert_eq!(severity(true, &["db.example"]), Severity::Ok);
+    }
+}

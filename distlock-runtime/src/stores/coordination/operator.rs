@@ -1,0 +1,101 @@
+//! Looking at locks, and revoking them.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::attempt::{ROUNDS, races};
+use super::{CoordinatedStore, Entry, Listed, Node, Reply, Service, State, View, rules};
+use crate::clock::{from_unix_millis, unix_millis};
+use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
+
+/// How many locks a page has at most.
+const PAGE: usize = 1_000;
+
+/// How many locks are read at once. A renewal of this process waits for no more than these.
+const CONCURRENCY: usize = 64;
+
+impl<S: Service> CoordinatedStore<S> {
+    pub(super) async fn status_of(&self, lock: &Lock<'_>, view: Option<View>) -> Reply<LockStatus> {
+        let view = match view {
+            Some(view) => view,
+            None => self.service.read(lock).await?,
+        };
+        let mut status = LockStatus { result: self.service.saved(lock).await?, ..LockStatus::new(lock.key) };
+        for (node, holds) in holding(&view) {
+            let Entry { owner, mode, state, ttl, .. } = &node.entry;
+            if holds {
+                status.holders.push(holder(&node.entry));
+            } else if *state != (State::Waits { patience: *ttl }) {
+                // Only a reservation has its whole ttl to take the lock.
+                status.waiters.push(Waiter::new(owner, *mode));
+            }
+        }
+        Ok(status)
+    }
+
+    pub(super) fn pages<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let status = move |Listed { key, view }| async move {
+            self.status_of(&Lock { timeout, ..Lock::new(&key, "", Duration::ZERO) }, view).await
+        };
+        paged(
+            (Vec::new(), Some(String::new())),
+            move |(mut keys, mut cursor): (Vec<Listed>, Option<String>)| async move {
+                if let (true, Some(from)) = (keys.is_empty(), &cursor) {
+                    (keys, cursor) = self.service.keys(prefix, from, timeout).await?;
+                    keys.retain(|listed| listed.key.starts_with(prefix));
+                }
+                let page = keys.split_off(keys.len().saturating_sub(PAGE));
+                let locks = stream::iter(page).map(status).buffer_unordered(CONCURRENCY).try_collect().await?;
+                Ok((locks, (!keys.is_empty() || cursor.is_some()).then_some((keys, cursor))))
+            },
+        )
+    }
+
+    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Reply<Vec<Holder>> {
+        let view = self.service.read(lock).await?;
+        let nodes: Vec<_> = holding(&view).filter(|(_, holds)| *holds).map(|(node, _)| node.clone()).collect();
+        let mut holders = Vec::new();
+        for chunk in nodes.chunks(CONCURRENCY) {
+            holders.extend(try_join_all(chunk.iter().map(|node| self.revoke_node(lock, node.clone()))).await?);
+        }
+        Ok(holders.into_iter().flatten().collect())
+    }
+
+    /// The write starts the node's ttl again, which only delays the next holder. Returns `None` if the node is gone.
+    async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Reply<Option<Holder>> {
+        for _ in 0..ROUNDS {
+            if node.entry.is_revoked || node.entry.token.is_empty() {
+                return Ok(Some(holder(&node.entry)));
+            }
+            let entry = Entry { is_revoked: true, written: unix_millis(), ..node.entry.clone() };
+            if self.service.overwrite(lock, &node, &entry).await? {
+                return Ok(Some(holder(&entry)));
+            }
+            let nodes = self.service.read(lock).await?.nodes;
+            let Some(changed) = nodes.into_iter().find(|found| found.is_same(&node) && !found.entry.waits()) else {
+                return Ok(None);
+            };
+            node = changed;
+        }
+        Err(races())
+    }
+}
+
+/// Each node, with whether it holds the lock.
+fn holding(view: &View) -> impl Iterator<Item = (&Node, bool)> {
+    let admitted = rules::admitted(view.nodes.iter().map(|node| node.entry.mode));
+    view.nodes.iter().enumerate().map(move |(position, node)| (node, position < admitted && !node.entry.waits()))
+}
+
+fn holder(entry: &Entry) -> Holder {
+    let age = Duration::from_millis(unix_millis().saturating_sub(entry.written));
+    Holder {
+        token: Some(entry.token.clone()).filter(|token| !token.is_empty()),
+        since: from_unix_millis(entry.since),
+        remaining: (entry.written > 0).then(|| entry.ttl.saturating_sub(age)),
+        is_revoked: entry.is_revoked,
+        ..Holder::new(&entry.owner, entry.mode)
+    }
+}

@@ -1,0 +1,86 @@
+//! What an operator asks of etcd.
+
+use std::time::Duration;
+
+use super::client::{Client, TXN};
+use super::layout::Layout;
+use super::messages::{Alarms, Empty, LeaseRequest, Members, Range, Status, TimeToLive, Txn, TxnAnswer};
+use crate::store::{Finding, SavedResult};
+use crate::stores::coordination::{Listed, Reply};
+
+/// How many nodes one request lists.
+const PAGE: i64 = 2_000;
+
+/// A history of this many revisions should have been compacted.
+const LONG_HISTORY: i64 = 10_000;
+
+/// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own keys, since results may be large.
+pub(super) async fn keys(
+    client: &Client,
+    layout: &Layout,
+    (prefix, from): (&str, &str),
+    time: Duration,
+) -> Reply<(Vec<Listed>, Option<String>)> {
+    let mut ranges = layout.nodes_from(prefix, from).into_iter();
+    let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
+    let read = Txn::of(vec![Range { limit: PAGE, keys_only: true, ..range }.get()]);
+    let found = client.call::<TxnAnswer>(TXN, &read, time).await?.take_range(0);
+    let mut keys: Vec<_> = found.iter().filter_map(|node| layout.key_of(str::from_utf8(&node.key).ok()?)).collect();
+    keys.dedup();
+    let next = match found.last().filter(|_| i64::try_from(found.len()) == Ok(PAGE)) {
+        Some(last) => Some(layout.after(&String::from_utf8_lossy(&last.key))),
+        None => ranges.next().map(|range| range.key),
+    };
+    Ok((keys.into_iter().map(|key| Listed { key, view: None }).collect(), next))
+}
+
+pub(super) async fn saved(client: &Client, lease: i64, time: Duration) -> Reply<SavedResult> {
+    let left: TimeToLive =
+        client.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseRequest { number: lease }, time).await?;
+    Ok(SavedResult::lasting((lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs()))))
+}
+
+pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -> Vec<Finding> {
+    let version = client.call("/etcdserverpb.Maintenance/Status", &Empty {}, time).await.map(version);
+    let members = client.call("/etcdserverpb.Cluster/MemberList", &Empty {}, time).await;
+    let members =
+        members.map(|Members { members }| Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count()));
+    let checked = [("version", version), ("replicas", members), ("compaction", compaction(client, layout, time).await)];
+    let judged = checked.map(|(check, finding)| {
+        finding.unwrap_or_else(|error| Finding::unknown(check, error.to_string(), "look it up with `etcdctl`"))
+    });
+    judged.into_iter().chain([client.target.transport()]).collect()
+}
+
+fn version(Status { version }: Status) -> Finding {
+    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+    if numbers.as_slice() < [3, 4].as_slice() {
+        return Finding::warning("version", format!("etcd {version}"), "upgrade to 3.4 or later");
+    }
+    Finding::ok("version", format!("etcd {version}"))
+}
+
+/// etcd doesn't tell its flags. But without compaction, its first revision can still be read.
+async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<Finding> {
+    let fix = "run etcd with `--auto-compaction-retention=1h`";
+    // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
+    let alarms: Alarms = client.call("/etcdserverpb.Maintenance/Alarm", &Empty {}, time).await.unwrap_or_default();
+    if !alarms.alarms.is_empty() {
+        let fix = format!("{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause");
+        return Ok(Finding::error("compaction", "etcd has raised an alarm, and takes no writes", fix));
+    }
+    let first = Txn::of(vec![Range { revision: 1, ..layout.base() }.get()]);
+    Ok(match client.call::<TxnAnswer>(TXN, &first, time).await.map(|answer| answer.revision()) {
+        Err(error) if error.to_string().contains("has been compacted") => {
+            Finding::ok("compaction", "the history is compacted")
+        }
+        Err(error) => return Err(error),
+        Ok(revision) if revision < LONG_HISTORY => {
+            Finding::ok("compaction", format!("only {revision} revisions so far"))
+        }
+        Ok(revision) => {
+            let found = format!("none of {revision} revisions was compacted; a full database takes no locks");
+            Finding::warning("compaction", found, fix)
+        }
+    })
+}

@@ -1,0 +1,20 @@
+//! The owner of a share. Its row has no column for the time of the acquisition, so that follows the name, behind a tab. No name has one.
+
+use std::borrow::Cow;
+
+use crate::store::Lock;
+
+pub(super) fn stored<'a>(lock: &Lock<'a>) -> Cow<'a, str> {
+    if lock.mode.is_shared() && lock.asked_at > 0 {
+        format!("{}\t{}", lock.owner, lock.asked_at).into()
+    } else {
+        lock.owner.into()
+    }
+}
+
+/// Takes the time out of a text that begins with a stored owner. It is in milliseconds since 1970, and 0 if there is none.
+pub(super) fn split(text: String) -> (String, u64) {
+    let Some((name, rest)) = text.split_once('\t') else { return (text, 0) };
+    let (time, rest) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+    (format!("{name}{rest}"), time.parse().unwrap_or_default())
+}

@@ -1,0 +1,125 @@
+//! Judges the settings of a server.
+
+use std::time::Duration;
+
+use crate::store::{Finding, Severity};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::transport::checks::{Info, ServerCheck};
+use crate::stores::redis::transport::connection::Connection;
+
+/// What keeps a lock if the server fails.
+#[derive(Clone, Copy)]
+pub(crate) enum Replication {
+    /// This many replicas confirm it.
+    Acks(u32),
+    /// Other independent servers.
+    Quorum,
+}
+
+impl Connection {
+    pub(crate) async fn diagnose(&self, replication: Replication, timeout: Duration) -> Vec<Finding> {
+        let info = self.send(&Command::new("INFO"), timeout).await.map_err(|error| self.explain(error));
+        let mut findings = match info.and_then(|info| self.text(&info)) {
+            Ok(info) => judge(&Info(&info), replication),
+            Err(error) => {
+                let fix = "grant `+info`; it shows the version, eviction, persistence and replicas";
+                vec![Finding::unknown("settings", error.to_string(), fix)]
+            }
+        };
+        if let Err(error) = self.try_to_publish(timeout).await {
+            let found = format!("waiting calls poll, which is slower: {error}");
+            findings.push(Finding::warning("permissions", found, "grant `+publish +subscribe` and the channels"));
+        }
+        findings
+    }
+}
+
+fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
+    let problems = info.problems();
+    let judged = |check, name, severity, good: String| match problems.iter().find(|(found, _)| *found == check) {
+        Some((_, text)) => {
+            let (found, fix) = text.rsplit_once("; ").unwrap_or((text, "upgrade the server"));
+            Finding::problem(severity, name, found, fix)
+        }
+        None => Finding::ok(name, good),
+    };
+    let version = match (info.field("valkey_version"), info.field("redis_version")) {
+        (Some(version), _) => format!("Valkey {version}"),
+        (None, version) => format!("Redis {}", version.unwrap_or("of an unknown version")),
+    };
+    // Without a limit, no policy evicts anything yet.
+    let eviction = if info.field("maxmemory") == Some("0") { Severity::Warning } else { Severity::Error };
+    let role = judged(ServerCheck::Role, "replicas", Severity::Error, String::new());
+    let mut findings = vec![
+        judged(ServerCheck::Version, "version", Severity::Warning, version),
+        judged(ServerCheck::Eviction, "eviction", eviction, "`maxmemory-policy noeviction`".to_owned()),
+        judged(ServerCheck::Persistence, "persistence", Severity::Error, "`appendonly yes`".to_owned()),
+        if role.severity == Severity::Ok { replicas(info, replication) } else { role },
+    ];
+    // Managed services leave fields out. What isn't there is no good news.
+    for (finding, field) in
+        findings.iter_mut().zip(["redis_version", "maxmemory_policy", "aof_enabled", "connected_slaves"])
+    {
+        if info.field(field).is_none() || field == "aof_enabled" && info.is_loading() {
+            *finding = Finding::unknown(
+                finding.check,
+                format!("`INFO` doesn't tell `{field}` now"),
+                "look it up at the server",
+            );
+        }
+    }
+    findings
+}
+
+fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
+    let connected: u32 = info.field("connected_slaves").and_then(|count| count.parse().ok()).unwrap_or_default();
+    match (connected, replication) {
+        (0, Replication::Acks(0) | Replication::Quorum) => Finding::ok("replicas", "none, so no failover loses a lock"),
+        (_, Replication::Quorum) => Finding::warning(
+            "replicas",
+            format!("{connected}, and a promoted one may vote for a second holder"),
+            "run the servers of Redlock without replicas",
+        ),
+        (_, Replication::Acks(0)) => Finding::warning(
+            "replicas",
+            format!("{connected}, which confirm nothing, so a failover can lose a lock or a result"),
+            "set `replica_acks` in your services, or use fencing tokens",
+        ),
+        (_, Replication::Acks(acks)) if acks > connected => Finding::error(
+            "replicas",
+            format!("{connected}, and `replica_acks` is {acks}, so no lock is granted"),
+            "connect more replicas, or lower `replica_acks`",
+        ),
+        (_, Replication::Acks(acks)) => {
+            Finding::ok("replicas", format!("{connected}, of which {acks} confirm each lock"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problems(info: &str, replication: Replication) -> Vec<(&'static str, Severity)> {
+        let findings = judge(&Info(info), replication).into_iter().filter(|finding| finding.severity != Severity::Ok);
+        findings.map(|finding| (finding.check, finding.severity)).collect()
+    }
+
+    #[test]
+    fn settings_are_judged_by_their_risk() {
+        const GOOD: &str =
+            "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
+        let table = [
+            ("redis_version:6.2.0", Replication::Acks(0), ("version", Severity::Warning)),
+            ("maxmemory_policy:allkeys-lru", Replication::Acks(0), ("eviction", Severity::Warning)),
+            ("loading:1\naof_enabled:0", Replication::Acks(0), ("persistence", Severity::Unknown)),
+            ("connected_slaves:1", Replication::Acks(2), ("replicas", Severity::Error)),
+            ("connected_slaves:1", Replication::Quorum, ("replicas", Severity::Warning)),
+        ];
+        for (field, replication, expected) in table {
+            assert_eq!(problems(&format!("{field}\n{GOOD}"), replication), [expected]);
+        }
+        assert_eq!(problems(&format!("connected_slaves:1\n{GOOD}"), Replication::Acks(1)), []);
+        assert!(problems("", Replication::Quorum).iter().map(|(_, severity)| severity).eq(&[Severity::Unknown; 4]));
+    }
+}

@@ -1,0 +1,73 @@
+//! The requests that look at locks, and revoke them.
+
+use std::time::Duration;
+
+use redis::from_redis_value_ref;
+
+use crate::key::{decode_hash_tag, encode_hash_tag};
+use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
+use crate::stores::redis::protocol::command::Command;
+use crate::stores::redis::protocol::scripts::Script;
+use crate::stores::redis::protocol::value::{holder, owner};
+use crate::stores::redis::transport::connection::Connection;
+
+/// How many names one `SCAN` looks at.
+const COUNT: u64 = 1_000;
+
+/// A kind of share, a value, and the milliseconds that are left.
+type Callers = Vec<(String, Vec<u8>, i64)>;
+
+impl Connection {
+    /// Runs `STATUS` or `REVOKE`.
+    pub(crate) async fn inspect(&self, script: &Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        let answer = self.ask(script, lock).await?;
+        let (holders, waiters, result): (Callers, Callers, i64) =
+            from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
+        let mut status = LockStatus::new(lock.key);
+        for (kind, value, remaining) in &holders {
+            let remaining = duration(*remaining)
+                .ok_or_else(|| StoreError::foreign("a value without an expiry, or of another type"))?;
+            let holder = holder(&String::from_utf8_lossy(value), mode(kind));
+            status.holders.push(Holder { remaining: Some(remaining), ..holder });
+        }
+        for (kind, value, _) in &waiters {
+            status.waiters.push(Waiter::new(owner(&String::from_utf8_lossy(value)), mode(kind)));
+        }
+        status.result = (result != -2).then(|| SavedResult::lasting(duration(result)));
+        Ok(status)
+    }
+
+    /// Returns the keys of some locks, and the cursor of the next ones, which is 0 after the last.
+    pub(crate) async fn scan(
+        &self,
+        prefix: &str,
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<(u64, Vec<String>), StoreError> {
+        let names = format!("{}{{", self.endpoint.prefix);
+        let pattern = format!("{}*}}", literal(&format!("{names}{}", encode_hash_tag(prefix))));
+        let scan = Command::new("SCAN").number(cursor).arg("MATCH").arg(&pattern).arg("COUNT").number(COUNT);
+        let answer = self.send(&scan, timeout).await.map_err(|error| self.explain(error))?;
+        let (next, found): (u64, Vec<Vec<u8>>) = from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
+        let key =
+            |name: &Vec<u8>| Some(decode_hash_tag(str::from_utf8(name).ok()?.strip_prefix(&names)?.strip_suffix('}')?));
+        Ok((next, found.iter().filter_map(key).collect()))
+    }
+}
+
+fn duration(millis: i64) -> Option<Duration> {
+    millis.try_into().ok().map(Duration::from_millis)
+}
+
+fn mode(kind: &str) -> LockMode {
+    match kind.strip_prefix('p') {
+        Some(permits) => LockMode::Permits(permits.parse().unwrap_or(u32::MAX)),
+        None if kind.is_empty() => LockMode::Exclusive,
+        None => LockMode::Read,
+    }
+}
+
+/// A glob pattern that matches only this text.
+fn literal(text: &str) -> String {
+    text.chars().flat_map(|c| "*?[]\\".contains(c).then_some('\\').into_iter().chain([c])).collect()
+}

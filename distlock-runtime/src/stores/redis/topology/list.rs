@@ -1,0 +1,65 @@
+//! Lists the locks of one server after the other.
+
+use std::borrow::Borrow;
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::server::Server;
+use crate::store::{Lock, LockStatus, Pages, StoreError, paged};
+
+/// How many scripts are in flight. A renewal on the same server waits for no more than these.
+const PIPELINE: usize = 64;
+
+struct Cursor<S> {
+    /// The last one is being scanned.
+    servers: Vec<S>,
+    scan: u64,
+    /// How many more servers may fail.
+    spare: usize,
+    /// `SCAN` may repeat a name, and several servers may have it.
+    seen: HashSet<String>,
+}
+
+/// Scans all servers, of which `spare` may fail, and asks for the `status` of each key.
+pub(super) fn list<'a, S: Borrow<Server> + Send + Sync + 'a, F>(
+    servers: Vec<S>,
+    spare: usize,
+    prefix: &'a str,
+    timeout: Duration,
+    status: impl Fn(String) -> F + Copy + Send + Sync + 'a,
+) -> Pages<'a>
+where
+    F: Future<Output = Result<LockStatus, StoreError>> + Send + 'a,
+{
+    paged(Cursor { servers, scan: 0, spare, seen: HashSet::new() }, move |mut cursor| async move {
+        let keys = cursor.next_keys(prefix, timeout).await?;
+        let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
+        let locks = found.filter(|found| std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign)));
+        Ok((locks.try_collect().await?, (!cursor.servers.is_empty()).then_some(cursor)))
+    })
+}
+
+impl<S: Borrow<Server>> Cursor<S> {
+    async fn next_keys(&mut self, prefix: &str, timeout: Duration) -> Result<Vec<String>, StoreError> {
+        let Some(server) = self.servers.last().map(Borrow::borrow) else { return Ok(Vec::new()) };
+        let mut keys;
+        (self.scan, keys) = match server.scan(prefix, self.scan, timeout).await {
+            Ok(found) => found,
+            Err(error) => {
+                self.spare = self.spare.checked_sub(1).ok_or(error)?;
+                (0, Vec::new())
+            }
+        };
+        if self.scan == 0 {
+            self.servers.pop();
+        }
+        keys.retain(|key| self.seen.insert(key.clone()));
+        Ok(keys)
+    }
+}
+
+pub(super) fn about(key: &str, timeout: Duration) -> Lock<'_> {
+    Lock { timeout, ..Lock::new(key, "", Duration::ZERO) }
+}

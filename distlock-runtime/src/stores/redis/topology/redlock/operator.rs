@@ -1,0 +1,62 @@
+//! What an operator asks of all servers.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use super::Redlock;
+use super::quorum::{Count, Verdict};
+use crate::store::{Finding, Holder, Lock, LockStatus, Pages, StoreError};
+use crate::stores::redis::protocol::scripts::{STATUS, Script};
+use crate::stores::redis::topology::list::{about, list};
+use crate::stores::redis::topology::server::Server;
+use crate::stores::redis::topology::store::Servers;
+
+impl Redlock {
+    /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
+    pub(super) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        let mut answers = FuturesUnordered::new();
+        for (index, node) in self.nodes.iter().enumerate() {
+            answers.push(async move { (index, node.server.inspect(script, lock).await) });
+        }
+        let (mut count, mut copies, mut unknown) = (Count::new(self.nodes.len()), Vec::new(), self.nodes.len());
+        while let Some((node, answer)) = answers.next().await {
+            unknown -= usize::from(answer.is_ok());
+            count.add(node, answer.map(|status| copies.extend(status.holders)).map(|()| true));
+            // A look needn't wait for a server that can't change the outcome.
+            let is_certain = self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();
+            if std::ptr::eq(script, &raw const STATUS) && count.verdict() == Verdict::Yes && is_certain {
+                break;
+            }
+        }
+        if count.verdict() != Verdict::Yes {
+            return Err(count.unanswered(&self.nodes));
+        }
+        Ok(LockStatus { holders: self.holder(&copies, unknown).into_iter().collect(), ..LockStatus::new(lock.key) })
+    }
+
+    /// The holder with the most copies, if these make a majority with the servers that are `unknown`.
+    fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
+        let of = |one: &Holder| -> Vec<_> {
+            copies.iter().filter(|copy| (&copy.token, &copy.owner) == (&one.token, &one.owner)).collect()
+        };
+        let own =
+            copies.iter().map(of).max_by_key(Vec::len).filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
+        let is_revoked = own.iter().any(|copy| copy.is_revoked);
+        own.into_iter().max_by_key(|copy| copy.remaining).map(|copy| Holder { is_revoked, ..copy.clone() })
+    }
+
+    pub(super) fn list_on_all<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
+        list(self.servers(), (self.nodes.len() - 1) / 2, prefix, timeout, status)
+    }
+
+    pub(super) async fn findings(&self, timeout: Duration) -> Vec<Finding> {
+        Server::findings_of_all(&self.servers(), true, timeout).await
+    }
+
+    fn servers(&self) -> Vec<&Server> {
+        self.nodes.iter().map(|node| &node.server).collect()
+    }
+}

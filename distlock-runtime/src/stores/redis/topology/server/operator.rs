@@ -1,0 +1,54 @@
+//! What an operator asks of one server.
+
+use std::borrow::Borrow;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::Server;
+use crate::store::{Finding, StoreError};
+use crate::stores::redis::operations::diagnose::Replication;
+
+impl Server {
+    pub(crate) async fn scan(
+        &self,
+        prefix: &str,
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<(u64, Vec<String>), StoreError> {
+        let scan = async || self.connection(self.connect_timeout).await?.scan(prefix, cursor, timeout).await;
+        match scan().await {
+            Err(error) if error.is_interrupted() => scan().await,
+            found => found,
+        }
+    }
+
+    /// `is_one_of_a_quorum` says whether Redlock uses the server.
+    pub(crate) async fn findings(&self, is_one_of_a_quorum: bool, timeout: Duration) -> Vec<Finding> {
+        let replication = match &self.replicas {
+            _ if is_one_of_a_quorum => Replication::Quorum,
+            replicas => Replication::Acks(replicas.as_ref().map_or(0, |replicas| replicas.count)),
+        };
+        let fix = "start the server, or check the network";
+        let mut findings = match self.connection(self.connect_timeout).await {
+            Ok(connection) => connection.diagnose(replication, timeout).await,
+            Err(error) if is_one_of_a_quorum => vec![Finding::warning("connection", error.to_string(), fix)],
+            Err(error) => vec![Finding::error("connection", error.to_string(), fix)],
+        };
+        findings.push(self.pool.connector().transport());
+        findings
+    }
+
+    pub(crate) async fn findings_of_all(
+        servers: &[impl Borrow<Server>],
+        are_a_quorum: bool,
+        timeout: Duration,
+    ) -> Vec<Finding> {
+        let of_one = async |server: &Server| {
+            let named = |finding| Finding { server: Some(server.address().to_owned()), ..finding };
+            server.findings(are_a_quorum, timeout).await.into_iter().map(named).collect::<Vec<_>>()
+        };
+        let all: Vec<_> = servers.iter().map(Borrow::borrow).map(of_one).collect();
+        join_all(all).await.concat()
+    }
+}

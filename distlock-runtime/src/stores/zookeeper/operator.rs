@@ -1,0 +1,79 @@
+//! What an operator asks of ZooKeeper.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use zookeeper_client::{Client, Error};
+
+use super::connect::Ensemble;
+use super::layout::{Layout, key_of};
+use super::session::Session;
+use crate::store::Finding;
+use crate::stores::coordination::Listed;
+use crate::stores::coordination::target::{Host, Target};
+
+/// ZooKeeper lists the children of a znode only all at once.
+pub(super) async fn keys(client: &Client, layout: &Layout) -> Result<Vec<Listed>, Error> {
+    client.sync("/").await?;
+    let mut keys = Vec::new();
+    for name in client.list_children(&layout.root).await? {
+        let path = format!("{}/{name}", layout.root);
+        let key = match key_of(&name) {
+            Some(key) => key,
+            None => match client.get_data(&path).await {
+                Err(Error::NoNode) => continue,
+                found => String::from_utf8_lossy(&found?.0).into_owned(),
+            },
+        };
+        // This leaves out distlock's own znodes.
+        if layout.parent(&key) == path {
+            keys.push(Listed { key, view: None });
+        }
+    }
+    Ok(keys)
+}
+
+pub(super) async fn diagnose(session: &Session, ensemble: &Ensemble, time: Duration) -> Vec<Finding> {
+    let config = timeout(time, session.client.get_data("/zookeeper/config")).await.ok().and_then(Result::ok);
+    let replicas = match config {
+        // A standalone server has an empty one.
+        Some((config, _)) => {
+            Finding::of_quorum(String::from_utf8_lossy(&config).matches(":participant").count().max(1))
+        }
+        None => Finding::unknown("replicas", "`/zookeeper/config` can't be read", "look them up in `zoo.cfg`"),
+    };
+    let (asked, granted) = (ensemble.session_timeout, session.client.session_timeout());
+    let session = if granted < asked {
+        let found = format!("{granted:?} where {asked:?} is asked for, which limits `ttl`");
+        Finding::warning("session", found, "raise the server's `maxSessionTimeout`, or lower `?session_timeout=`")
+    } else {
+        Finding::ok("session", format!("it lasts for {granted:?}"))
+    };
+    vec![version(&ensemble.target, time).await, replicas, session, ensemble.target.transport()]
+}
+
+async fn version(target: &Target, time: Duration) -> Finding {
+    for host in target.hosts.iter().filter(|_| !target.is_tls) {
+        if let Ok(Some(version)) = timeout(time, ask_for_version(host)).await {
+            let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
+            let found = format!("ZooKeeper {version}");
+            let is_old = numbers.as_slice() < [3, 6].as_slice();
+            return if is_old {
+                Finding::error("version", found, "upgrade to 3.6 or later")
+            } else {
+                Finding::ok("version", found)
+            };
+        }
+    }
+    Finding::unknown("version", "no server answers `srvr` without TLS", "make sure that it is 3.6 or later")
+}
+
+/// `srvr` is the one four-letter word that servers allow by default.
+async fn ask_for_version(host: &Host) -> Option<String> {
+    let (mut stream, mut answer) = (TcpStream::connect((host.name.as_str(), host.port)).await.ok()?, String::new());
+    stream.write_all(b"srvr").await.ok()?;
+    stream.take(4_096).read_to_string(&mut answer).await.ok()?;
+    Some(answer.strip_prefix("Zookeeper version: ")?.split(['-', ',', '\n']).next()?.to_owned())
+}
