@@ -127,6 +127,10 @@ impl Context {
     }
 }
 
+pub(crate) fn connect_to(url: &str, prefix: Option<&str>) -> LockManagerBuilder {
+    prefix.into_iter().fold(LockManager::builder().url(url).connect_timeout(LONG), LockManagerBuilder::prefix)
+}
+
 fn with_defaults(builder: LockManagerBuilder) -> LockManagerBuilder {
     let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50)).unwrap();
     builder.ttl(TTL).command_timeout(LONG).backoff(backoff)

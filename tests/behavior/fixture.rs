@@ -19,6 +19,7 @@ pub(crate) use self::memory::Memory;
 pub(crate) use self::postgres::Postgres;
 pub(crate) use self::redis::Redis;
 pub(crate) use self::zookeeper::ZooKeeper;
+use crate::context::connect_to;
 
 /// What a store may have, and a test may need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +35,8 @@ pub(crate) enum Capability {
     Results,
     /// See [`Servers`]. A test that needs them gets its own.
     Servers,
+    /// Other processes can reach it.
+    Url,
 }
 
 /// How lock managers reach the servers. Only faults need a proxy.
@@ -61,7 +64,13 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     /// Prepares a namespace.
     async fn create(&self, _namespace: &str) {}
 
-    fn builder(&self, namespace: &str) -> LockManagerBuilder;
+    /// The URL of a namespace, and its prefix if it has one.
+    fn address(&self, namespace: &str) -> Option<(String, Option<String>)>;
+
+    fn builder(&self, namespace: &str) -> LockManagerBuilder {
+        let (url, prefix) = self.address(namespace).unwrap();
+        connect_to(&url, prefix.as_deref())
+    }
 
     /// Lists the entries with their keys. Fencing counters and reservations are left out, since they outlive their callers.
     async fn entries(&self, namespace: &str) -> Vec<(String, Entry)>;

@@ -26,27 +26,27 @@ use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
-use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared};
+use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared, Url};
 use crate::fixture::{Etcd, Fixture, Kubernetes, Memory, Postgres, Redis, Route, ZooKeeper};
 use crate::suite::Test;
 
 fn stores() -> Vec<Store> {
-    const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers];
+    const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
     vec![
         Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| Memory::default()),
         Store::redis("redis", ALL, Options::default()),
         Store::new("sentinel", ALL, Redis::sentinel),
         Store::new("cluster", ALL, Redis::cluster),
-        Store::new("redlock", &[Fencing, Servers], Redis::redlock),
+        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock),
         Store::new("postgres", ALL, Postgres::single),
         Store::new("pgbouncer", ALL, Postgres::pooled),
         Store::redis("valkey", ALL, Options::default().valkey()),
         Store::redis("redis8", ALL, Options::default().redis_8()),
-        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers], Etcd::start),
-        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers], ZooKeeper::start),
+        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], Etcd::start),
+        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], ZooKeeper::start),
         Store {
             is_missing: harness::kubernetes::is_missing(),
-            ..Store::new("kubernetes", &[Fencing, Servers], Kubernetes::start)
+            ..Store::new("kubernetes", &[Fencing, Servers, Url], Kubernetes::start)
         },
     ]
 }
@@ -55,6 +55,10 @@ fn stores() -> Vec<Store> {
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
+    if let Some((_, arguments)) = harness::process::role() {
+        suite::leader::candidate(&arguments);
+        return ExitCode::SUCCESS;
+    }
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(THREADS);
     libtest_mimic::run(&arguments, schedule(stores())).exit_code()

@@ -59,6 +59,10 @@ mod idempotent;
 mod on_drop;
 mod runtimes;
 mod outages;
+mod status;
+mod revoke;
+pub(crate) mod leader;
+mod command;
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
     [
@@ -80,6 +84,10 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         on_drop::TESTS,
         runtimes::TESTS,
         outages::TESTS,
+        status::TESTS,
+        revoke::TESTS,
+        leader::TESTS,
+        command::TESTS,
     ]
     .into_iter()
     .flatten()

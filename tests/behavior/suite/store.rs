@@ -36,6 +36,7 @@ async fn capabilities(cx: &Context) {
     assert_declared(cx, Capability::Queue, cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some());
     assert_declared(cx, Capability::Reservations, cx.has(Capability::Shared) && reserves(cx).await);
     assert_declared(cx, Capability::Servers, cx.fixture.servers().is_some());
+    assert_declared(cx, Capability::Url, cx.fixture.address(&cx.namespace).is_some());
 }
 
 fn assert_declared(cx: &Context, capability: Capability, has_it: bool) {

@@ -7,10 +7,11 @@ const LONGEST_FILE: usize = 400;
 const LONGEST_FUNCTION: usize = 60;
 
 /// The library: what is published.
-const LIBRARY: &[&str] = &["src", "distlock-macros/src", "distlock-runtime/src"];
+const LIBRARY: &[&str] = &["src", "distlock-cli/src", "distlock-macros/src", "distlock-runtime/src"];
 /// All Rust that is ours to keep tidy. The attribute's ui tests are left out: they hold mistakes on purpose.
 const CODE: &[&str] = &[
     "src",
+    "distlock-cli",
     "distlock-macros/src",
     "distlock-runtime/src",
     "examples",
@@ -79,7 +80,10 @@ fn the_documents_speak_of_this_version() {
 
 #[test]
 fn every_fixed_sleep_of_a_test_has_a_reason() {
-    let files = files(&["tests/behavior", "tests/harness/src", "tests/it", "examples/order_service/tests"], "rs");
+    let files = files(
+        &["distlock-cli/tests", "tests/behavior", "tests/harness/src", "tests/it", "examples/order_service/tests"],
+        "rs",
+    );
     let sleeps = files.iter().flat_map(|file| {
         let lines: Vec<&str> = file.text.lines().collect();
         let unreasoned = move |at: &usize| is_fixed_pause(lines[*at]) && !has_reason(&lines, *at);

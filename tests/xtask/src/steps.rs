@@ -29,7 +29,10 @@ const BACKGROUND: &[Step<'_>] = &[
     ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
     ("documentation tests", cargo!(test "--doc")),
     ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
-    ("packages", "cargo package --no-verify --allow-dirty -p distlock-macros -p distlock-runtime -p distlock"),
+    (
+        "packages",
+        "cargo package --no-verify --allow-dirty -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli",
+    ),
     ("quickstart", "examples/quickstart"),
     (
         "clippy on the comparison",

@@ -1,0 +1,89 @@
+//! Messages and exit codes.
+
+use std::io::{self, Write};
+
+use distlock::LockError;
+
+use crate::output::printable;
+
+pub(crate) const NEGATIVE: u8 = 1;
+pub(crate) const USAGE: u8 = 2;
+/// `EX_TEMPFAIL` of `sysexits.h`.
+const BUSY: u8 = 75;
+pub(crate) const LOST: u8 = 76;
+/// As for `env` and `timeout`.
+const FAILED: u8 = 125;
+
+/// The library names its API, and the command has other names for that.
+const NAMES: [(&str, &str); 9] = [
+    ("call `LockManager::migrate`", "run `distlock migrate`"),
+    ("with `.schema()`", "with `?schema=` in the URL"),
+    ("`root_certificates`", "`--cacert`"),
+    ("`client_certificate` of the builder", "`--cert`"),
+    ("`client_certificate`", "`--cert`"),
+    ("option `prefix`", "option `store-prefix`"),
+    ("option `replica_acks`", "option `replica-acks`"),
+    ("option `command_timeout`", "option `timeout`"),
+    ("option `mode`", "option `read`"),
+];
+
+/// An exit code, or why there is another one.
+pub(crate) type Outcome = Result<u8, Failure>;
+
+pub(crate) struct Failure {
+    code: u8,
+    /// `None` if there is nothing to add.
+    text: Option<String>,
+}
+
+impl Failure {
+    pub(crate) fn new(text: impl Into<String>) -> Failure {
+        Failure::with(FAILED, text)
+    }
+
+    pub(crate) fn with(code: u8, text: impl Into<String>) -> Failure {
+        Failure { code, text: Some(text.into()) }
+    }
+
+    pub(crate) fn silent(code: u8) -> Failure {
+        Failure { code, text: None }
+    }
+
+    /// Prints the message, and returns the exit code.
+    pub(crate) fn report(self) -> u8 {
+        self.text.inspect(|text| note(text));
+        self.code
+    }
+}
+
+/// Prints a line to standard error. If that is closed, nobody can be told.
+pub(crate) fn note(text: &str) {
+    let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
+}
+
+pub(crate) fn in_our_terms(text: &str) -> String {
+    NAMES.iter().fold(text.to_owned(), |text, (theirs, ours)| text.replace(theirs, ours))
+}
+
+impl From<LockError> for Failure {
+    fn from(error: LockError) -> Failure {
+        let code = match error {
+            LockError::Busy { .. } => BUSY,
+            LockError::Lost { .. } => LOST,
+            LockError::InvalidKey { .. } | LockError::InvalidOption { .. } => USAGE,
+            _ => FAILED,
+        };
+        Failure::with(code, in_our_terms(&error.to_string()))
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        // That is how `head` ends a list.
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            Failure::silent(128 + 13)
+        } else {
+            Failure::new(error.to_string())
+        }
+    }
+}

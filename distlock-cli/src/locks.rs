@@ -1,0 +1,93 @@
+//! `list`, `show`, `revoke`, `forget` and `migrate`.
+
+mod json;
+mod text;
+
+use std::io::{self, IsTerminal};
+use std::time::{Duration, SystemTime};
+
+use distlock::LockManager;
+use distlock::store::Lock;
+use serde_json::{Value, json};
+
+use crate::failure::{Failure, NEGATIVE, Outcome};
+use crate::output::{Output, printable, timestamp};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Clears the terminal.
+const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+
+pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
+    list_after(String::new, locks, prefix, output).await?.map(|()| 0)
+}
+
+/// Goes on through an outage of the store, and ends if it can't print.
+pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
+    let clear = if io::stdout().is_terminal() { CLEAR } else { "" };
+    let heading = || format!("{clear}{}\n", timestamp(SystemTime::now()).unwrap_or_default());
+    loop {
+        match list_after(heading, locks, prefix, output).await {
+            Ok(printed) => printed?,
+            Err(unread) => drop(unread.report()),
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// The outer error is the store's, and the inner one that of standard output.
+async fn list_after(
+    heading: impl FnOnce() -> String,
+    locks: &LockManager,
+    prefix: &str,
+    output: Output,
+) -> Result<Result<(), Failure>, Failure> {
+    let mut found = locks.list(prefix).into_vec().await?;
+    found.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    Ok(output.print(|| found.iter().map(json::status).collect(), || heading() + &text::list(&found, prefix)))
+}
+
+pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
+    let status = locks.status(key).await?;
+    let record = match status.result.filter(|_| with_result) {
+        Some(_) => locks
+            .store()
+            .result(Lock::new(key, "", Duration::ZERO))
+            .await
+            .map_err(|error| Failure::new(error.to_string()))?,
+        None => None,
+    };
+    let json = || {
+        let mut json = json::status(&status);
+        if let (Some(record), Some(Value::Object(result))) = (&record, json.get_mut("result")) {
+            result.insert("record".to_owned(), serde_json::from_str(record).unwrap_or_else(|_| record.as_str().into()));
+        }
+        json
+    };
+    output.print(json, || text::status(&status, record.as_deref())).map(|()| 0)
+}
+
+pub(crate) async fn revoke(locks: &LockManager, key: &str, output: Output) -> Outcome {
+    let holders = locks.revoke(key).await?;
+    let json = || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
+    output.print(json, || text::revoked(key, &holders))?;
+    Ok(if holders.is_empty() { NEGATIVE } else { 0 })
+}
+
+pub(crate) async fn forget(locks: &LockManager, key: &str, output: Output) -> Outcome {
+    let forgotten = locks.forget(key).await?;
+    let said =
+        if forgotten { "has no saved result now; the next call does the work again" } else { "had no saved result" };
+    output.print(|| json!({ "key": key, "forgotten": forgotten }), || format!("`{}` {said}\n", printable(key)))?;
+    Ok(if forgotten { 0 } else { NEGATIVE })
+}
+
+pub(crate) async fn migrate(locks: &LockManager, output: Output) -> Outcome {
+    locks.migrate().await?;
+    let schema = locks.store().schema();
+    let text = || match &schema {
+        Some(schema) => format!("the tables in the schema `{}` are up to date\n", printable(schema)),
+        None => "this store needs no migration\n".to_owned(),
+    };
+    output.print(|| json!({ "schema": schema.as_deref() }), text).map(|()| 0)
+}

@@ -1,0 +1,43 @@
+//! Locks as JSON. Scripts rely on these names, so members may only be added.
+
+use distlock::{Holder, LockMode, LockStatus, Waiter};
+use serde_json::{Value, json};
+
+use crate::output::timestamp;
+
+pub(super) fn status(status: &LockStatus) -> Value {
+    json!({
+        "key": status.key,
+        "holders": status.holders.iter().map(holder).collect::<Value>(),
+        "waiters": status.waiters.iter().map(waiter).collect::<Value>(),
+        "result": status.result.map(|result| json!({ "expires": result.expires.and_then(timestamp) })),
+    })
+}
+
+pub(super) fn holder(holder: &Holder) -> Value {
+    let (mode, permits) = mode(holder.mode);
+    json!({
+        "owner": holder.owner,
+        "token": holder.token,
+        "mode": mode,
+        "permits": permits,
+        "since": holder.since.and_then(timestamp),
+        "remaining_ms": holder.remaining.and_then(|remaining| u64::try_from(remaining.as_millis()).ok()),
+        "revoked": holder.is_revoked,
+        "kept_by_transaction": holder.is_kept_by_transaction,
+    })
+}
+
+fn waiter(waiter: &Waiter) -> Value {
+    let (mode, permits) = mode(waiter.mode);
+    json!({ "owner": waiter.owner, "mode": mode, "permits": permits })
+}
+
+pub(super) fn mode(mode: LockMode) -> (&'static str, Option<u32>) {
+    match mode {
+        LockMode::Exclusive => ("exclusive", None),
+        LockMode::Read => ("read", None),
+        LockMode::Permits(permits) => ("permit", Some(permits)),
+        _ => ("unknown", None),
+    }
+}

@@ -1,0 +1,98 @@
+//! Locks as tables.
+
+use std::time::SystemTime;
+
+use distlock::{Holder, LockMode, LockStatus, SavedResult};
+
+use super::json;
+use crate::output::{brief, printable, table, timestamp};
+
+/// What an older version or another client hasn't stored.
+const UNKNOWN: &str = "?";
+
+pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
+    if locks.is_empty() {
+        let hint = if prefix.contains('*') { "; a prefix is no pattern, so leave out the `*`" } else { "" };
+        return format!("no {}locks are held{hint}\n", if prefix.is_empty() { "" } else { "such " });
+    }
+    let row = |lock: &LockStatus, holder: &Holder| {
+        let (key, waiters) = (lock.key.clone(), lock.waiters.len().to_string());
+        [
+            key,
+            holder.owner.clone(),
+            mode(holder.mode),
+            age(holder),
+            lease(holder),
+            waiters,
+            lock.result.map_or("-", |_| "saved").to_owned(),
+        ]
+    };
+    let rows = locks.iter().flat_map(|lock| lock.holders.iter().map(move |holder| row(lock, holder)));
+    table(
+        [["KEY", "HOLDER", "MODE", "HELD FOR", "LEASE", "WAITERS", "RESULT"].map(str::to_owned)]
+            .into_iter()
+            .chain(rows),
+    )
+}
+
+pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
+    let state = if status.is_held() { "held" } else { "free" };
+    let mut parts = vec![format!("`{}` is {state}, and has {}\n", printable(&status.key), result(status.result))];
+    parts.extend(status.is_held().then(|| holders(&status.holders)));
+    if !status.waiters.is_empty() {
+        let rows = status.waiters.iter().map(|waiter| [waiter.owner.clone(), mode(waiter.mode)]);
+        parts.push(table([["WAITER", "MODE"].map(str::to_owned)].into_iter().chain(rows)));
+    }
+    parts.extend(record.map(|record| printable(record) + "\n"));
+    parts.join("\n")
+}
+
+pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
+    let key = printable(key);
+    if revoked.is_empty() {
+        return format!("nobody holds `{key}`\n");
+    }
+    let when = "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
+    format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))
+}
+
+fn holders(holders: &[Holder]) -> String {
+    let row = |holder: &Holder| {
+        let [since, token] = [holder.since.and_then(timestamp), holder.token.clone()].map(known);
+        [holder.owner.clone(), mode(holder.mode), since, age(holder), lease(holder), token]
+    };
+    let heading = ["HOLDER", "MODE", "SINCE", "HELD FOR", "LEASE", "TOKEN"].map(str::to_owned);
+    table([heading].into_iter().chain(holders.iter().map(row)))
+}
+
+fn result(result: Option<SavedResult>) -> String {
+    match result.map(|result| result.expires.and_then(timestamp)) {
+        None => "no saved result".to_owned(),
+        Some(None) => "a saved result".to_owned(),
+        Some(Some(expires)) => format!("a saved result until {expires}"),
+    }
+}
+
+fn mode(mode: LockMode) -> String {
+    match json::mode(mode) {
+        (name, None) => name.to_owned(),
+        (name, Some(permits)) => format!("{name} of {permits}"),
+    }
+}
+
+fn age(holder: &Holder) -> String {
+    known(holder.since.map(|since| brief(SystemTime::now().duration_since(since).unwrap_or_default())))
+}
+
+fn lease(holder: &Holder) -> String {
+    let remaining = known(holder.remaining.map(brief));
+    match holder {
+        Holder { is_kept_by_transaction: true, .. } => "ended, transaction open".to_owned(),
+        Holder { is_revoked: true, .. } => format!("{remaining}, revoked"),
+        _ => remaining,
+    }
+}
+
+fn known(text: Option<String>) -> String {
+    text.unwrap_or_else(|| UNKNOWN.to_owned())
+}

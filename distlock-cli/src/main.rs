@@ -1,0 +1,74 @@
+//! The command `distlock`. It uses only the public API of the library.
+
+mod arguments;
+mod connect;
+#[cfg(unix)]
+mod run;
+mod locks;
+mod doctor;
+mod output;
+mod failure;
+
+use std::io;
+use std::process::ExitCode;
+
+use clap::CommandFactory;
+use tracing::Level;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::prelude::*;
+
+use crate::arguments::{Arguments, Command};
+use crate::failure::{Failure, Outcome};
+use crate::output::Output;
+
+fn main() -> ExitCode {
+    #[cfg(unix)]
+    if run::supervisor::is_this_process() {
+        return run::supervisor::main();
+    }
+    let arguments = Arguments::read();
+    log(arguments.verbose);
+    // The parent-death signal of a command is tied to the thread that starts it, so that has to be this one.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
+        let outcome = runtime.block_on(execute(arguments));
+        // A lookup of a host name may hang.
+        runtime.shutdown_background();
+        outcome
+    });
+    ExitCode::from(outcome.unwrap_or_else(Failure::report))
+}
+
+async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
+    let output = Output { json };
+    match command {
+        #[cfg(unix)]
+        Command::Run(run) => run::run(&store, run).await,
+        #[cfg(not(unix))]
+        Command::Run(_) => Err(Failure::new("`run` needs the process groups of Unix")),
+        Command::List { prefix, watch: false } => locks::list(&store.connect().await?, &prefix, output).await,
+        Command::List { prefix, watch: true } => locks::watch(&store.connect().await?, &prefix, output).await,
+        Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
+        Command::Revoke { key } => locks::revoke(&store.connect().await?, &key, output).await,
+        Command::Forget { key } => locks::forget(&store.connect().await?, &key, output).await,
+        Command::Migrate => locks::migrate(&store.connect().await?, output).await,
+        Command::Doctor => doctor::doctor(&store.builder()?.build_lazy()?, output).await,
+        Command::Completions { shell } => {
+            // The generator panics if it can't write.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "distlock", &mut script);
+            output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
+        }
+    }
+}
+
+/// Without `--verbose` this shows only errors, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
+fn log(verbose: bool) {
+    let filter = filter_fn(move |event| {
+        let is_error = *event.level() == Level::ERROR && event.fields().field("held_for").is_none();
+        event.is_event() && event.target() == "distlock" && (verbose || is_error)
+    });
+    tracing_subscriber::registry()
+        .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).with_filter(filter))
+        .init();
+}

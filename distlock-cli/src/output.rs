@@ -1,0 +1,93 @@
+//! Tables for people, and JSON for scripts. Texts from the store go through here, so that they can't control the terminal.
+
+use std::fmt::Write as _;
+use std::io::{self, Write};
+use std::time::{Duration, SystemTime};
+
+use serde_json::Value;
+use tabwriter::TabWriter;
+
+use crate::failure::Failure;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Output {
+    pub(crate) json: bool,
+}
+
+impl Output {
+    pub(crate) fn print(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        if !self.json {
+            return print(&text());
+        }
+        // JSON escapes only some of these characters by itself.
+        print(&(escaped(&json().to_string(), |text, c| _ = write!(text, "\\u{:04x}", u32::from(c))) + "\n"))
+    }
+}
+
+pub(crate) fn print(text: &str) -> Result<(), Failure> {
+    let mut stdout = io::stdout().lock();
+    Ok(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush())?)
+}
+
+pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let mut table = TabWriter::new(Vec::new());
+    for row in rows {
+        // Writing to memory can't fail.
+        let _ = writeln!(table, "{}", row.map(|cell| printable(&cell)).join("\t"));
+    }
+    let aligned = table.into_inner().unwrap_or_default();
+    String::from_utf8_lossy(&aligned).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
+}
+
+pub(crate) fn printable(text: &str) -> String {
+    escaped(text, |text, c| text.extend(c.escape_default()))
+}
+
+/// Escapes control characters, and those that end a line or change the direction of the text.
+fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control()
+            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        {
+            escape(&mut safe, c);
+        } else {
+            safe.push(c);
+        }
+    }
+    safe
+}
+
+/// A time in UTC. `None` before 1970 and after 9999.
+pub(crate) fn timestamp(time: SystemTime) -> Option<String> {
+    let seconds = time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs();
+    (seconds < 253_402_300_800).then(|| humantime::format_rfc3339_seconds(time).to_string())
+}
+
+/// A duration in its two largest units.
+pub(crate) fn brief(time: Duration) -> String {
+    match time.as_secs() {
+        ..60 => format!("{:.1}s", time.as_secs_f64()),
+        seconds @ ..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        seconds @ ..86_400 => format!("{}h{:02}m", seconds / 3_600, seconds / 60 % 60),
+        seconds => format!("{}d{:02}h", seconds / 86_400, seconds / 3_600 % 24),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cell_stays_in_its_column() {
+        let rows = [["a\tb\n\u{1b}[2J\u{9b}\u{202e}", "1"], ["日本", "2"]].map(|row| row.map(str::to_owned));
+        let (first, second) = (r"a\tb\n\u{1b}[2J\u{9b}\u{202e}  1", "日本                           2");
+        assert_eq!(table(rows), format!("{first}\n{second}\n"));
+    }
+
+    #[test]
+    fn durations_have_two_units() {
+        let texts = [1_500, 61_000, 3_660_000, 90_000_000].map(|millis| brief(Duration::from_millis(millis)));
+        assert_eq!(texts, ["1.5s", "1m01s", "1h01m", "1d01h"]);
+    }
+}

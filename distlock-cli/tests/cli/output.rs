@@ -1,0 +1,70 @@
+//! What reaches the terminal.
+
+use serde_json::Value;
+
+use super::*;
+
+#[tokio::test]
+async fn keys_cannot_control_the_terminal() {
+    const KEY: &str = "a\u{1b}[2J\u{9b}\u{7f}\r\n\tb\u{202e}";
+    let server = Server::start().await;
+    let run = async |line: &str| output(distlock(&server.url(), line).arg(KEY)).await;
+    let mut holder =
+        distlock(&server.url(), "run").args([KEY, "--ttl", "1h", "--", "sh", "-c", "echo; cat"]).spawn().unwrap();
+    next_line(&mut holder).await;
+    let mut all =
+        vec![output(distlock(&server.url(), "-v run").args([KEY, "--", "true"])).await, run("list --wrong").await];
+    for line in ["list", "show", "revoke", "forget", "migrate"] {
+        all.extend([run(line).await, run(&format!("--json {line}")).await]);
+    }
+    for Ended { stdout, stderr, .. } in all {
+        let text = stdout + &stderr;
+        assert!(!text.is_empty() && text.chars().all(|c| c == '\n' || c.is_ascii() && !c.is_control()), "{text:?}");
+    }
+    assert_eq!(serde_json::from_str::<Value>(&run("--json show").await.stdout).unwrap()["key"], KEY);
+}
+
+#[tokio::test]
+async fn no_message_shows_a_password() {
+    let server = Server::options().password("right").start().await;
+    let url = format!("redis://:zq1zq@{}", server.address());
+    for line in [
+        "--help",
+        "list --help",
+        "-v list",
+        "doctor",
+        "--json doctor",
+        &url,
+        &format!("migrate {url}"),
+        &format!("--uri={url} list"),
+    ] {
+        let Ended { stdout, stderr, .. } = output(&mut distlock(&url, line)).await;
+        let text = stdout + &stderr;
+        assert!(!text.is_empty() && !text.contains("zq"), "`{line}`: {text}");
+    }
+}
+
+#[tokio::test]
+async fn watch_goes_on_after_an_outage() {
+    let server = Server::start().await;
+    let mut watch = distlock(&server.url(), "list --watch --json").spawn().unwrap();
+    assert_eq!(next_line(&mut watch).await, "[]");
+    server.kill();
+    let error = soon("an error", BufReader::new(watch.stderr.as_mut().unwrap()).lines().next_line()).await;
+    assert!(error.unwrap().unwrap().contains("could not list"));
+    server.relaunch().await;
+    let _holder = script(&server.url(), "k", "echo; cat").await;
+    while next_line(&mut watch).await == "[]" {}
+    drop(watch.stdout.take());
+    assert_eq!(ended(watch).await.code, Some(128 + 13), "it ends with its reader");
+}
+
+#[tokio::test]
+async fn completions_need_no_store() {
+    for shell in ["bash", "zsh", "fish"] {
+        assert!(
+            output(&mut distlock("", &format!("completions {shell}"))).await.stdout.contains("idempotent"),
+            "{shell}"
+        );
+    }
+}

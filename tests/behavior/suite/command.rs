@@ -1,0 +1,105 @@
+//! The real binary `distlock`. Its tests that need no store are in its own package.
+
+use std::process::{Output, Stdio};
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+use super::*;
+
+tests![run_show_and_revoke(Url), run_once_and_forget(Url, Results), permits(Url, Shared), migrate_and_doctor(Url)];
+
+fn distlock(cx: &Context, line: &str) -> Command {
+    let binary = std::env::current_exe().unwrap().with_file_name("../distlock");
+    assert!(binary.exists(), "build the command first: `cargo build --workspace --all-features --bins`");
+    let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
+    let mut command = Command::new(binary);
+    command.env("DISTLOCK_URL", url).envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
+    command.args(["--owner", "command", "--timeout", "60s"]).args(line.split(' ')).kill_on_drop(true);
+    command
+}
+
+async fn output(cx: &Context, line: &str, code: i32) -> String {
+    let Output { status, stdout, stderr } = distlock(cx, line).output().await.unwrap();
+    let text = String::from_utf8([stdout, stderr].concat()).unwrap();
+    assert_eq!(status.code(), Some(code), "`{line}`: {text}");
+    text
+}
+
+async fn json(cx: &Context, line: &str) -> Value {
+    serde_json::from_str(&output(cx, &format!("--json {line}"), 0).await).unwrap()
+}
+
+/// Starts a command that runs until its input ends. Returns it with its fencing token.
+async fn running(cx: &Context, options: &str) -> (Child, String) {
+    let mut command = distlock(cx, &format!("run {options} -- sh -c"));
+    command
+        .arg("echo $DISTLOCK_FENCING_TOKEN; cat")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let token = BufReader::new(child.stdout.as_mut().unwrap()).lines().next_line().await.unwrap();
+    (child, token.expect("the command has started"))
+}
+
+async fn run_show_and_revoke(cx: &Context) {
+    #[distributed_lock(key = "order:<id>", wait = "60s", fencing_token = token)]
+    async fn annotated(id: u32) -> Result<u64, LockError> {
+        Ok(token.get())
+    }
+    let guard = hold(cx.locks.lock("order:42")).await;
+    assert!(output(cx, "run order:42 -- true", 75).await.contains("held by ours"));
+    let ((mut child, token), ()) = tokio::join!(running(cx, "order:42 --ttl 8s --wait 60"), async { drop(guard) });
+    let _input = child.stdin.take();
+    assert_eq!(refused(cx.locks.lock("order:42")).await, "command");
+
+    let holder = &json(cx, "list order:").await[0]["holders"][0];
+    assert_eq!(
+        [&holder["owner"], &holder["mode"], &holder["revoked"]],
+        [&json!("command"), &json!("exclusive"), &json!(false)]
+    );
+    assert!(output(cx, "show order:42", 0).await.contains(holder["token"].as_str().unwrap()));
+
+    assert!(output(cx, "revoke order:42", 0).await.contains("is revoked"));
+    let Output { status, stderr, .. } = child.wait_with_output().await.unwrap();
+    let said = String::from_utf8(stderr).unwrap();
+    assert!(status.code() == Some(76) && said.lines().count() == 1 && said.contains("revoked"), "{status}: {said}");
+    assert!(annotated(42).await.unwrap() > token.parse().unwrap());
+    output(cx, "revoke order:42", 1).await;
+}
+
+async fn run_once_and_forget(cx: &Context) {
+    output(cx, "run k --idempotent 1h -- false", 1).await;
+    assert_eq!(output(cx, "run k --idempotent 1h -- echo first", 0).await, "first\n");
+    assert!(output(cx, "run k --idempotent 1h -- false", 0).await.contains("didn't run"));
+    assert_eq!(json(cx, "forget k").await["forgotten"], true);
+    output(cx, "forget k", 1).await;
+
+    cx.locks.lock("k").idempotent(TTL).name("pay").run(returns(424_242)).await.unwrap();
+    assert!(output(cx, "run k --idempotent 1h -- true", 125).await.contains("another request"));
+    assert!(!output(cx, "show k", 0).await.contains("424242"));
+    assert!(output(cx, "show k --result", 0).await.contains("424242"));
+}
+
+async fn permits(cx: &Context) {
+    let _guard = hold(cx.locks.lock("k").permits(2)).await;
+    let (child, token) = running(cx, "k --permits 2").await;
+    assert_eq!(token, "");
+    output(cx, "run k --permits 2 -- true", 75).await;
+    assert_eq!(output(cx, "list", 0).await.matches("permit of 2").count(), 2);
+    assert!(child.wait_with_output().await.unwrap().status.success());
+}
+
+async fn migrate_and_doctor(cx: &Context) {
+    assert_eq!(json(cx, "migrate").await["schema"].as_str(), cx.locks.store().schema().as_deref());
+    let Output { status, stdout, .. } = distlock(cx, "doctor --json").output().await.unwrap();
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let findings = report["findings"].as_array().unwrap();
+    assert!(
+        findings.iter().any(|finding| finding["check"] == "permissions" && finding["severity"] == "ok"),
+        "{report}"
+    );
+    assert_eq!(status.success(), findings.iter().all(|finding| finding["severity"] != "error"), "{report}");
+}

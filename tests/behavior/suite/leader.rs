@@ -1,0 +1,123 @@
+//! Leader election between processes.
+
+use std::time::SystemTime;
+
+use harness::process::{Child, emit};
+
+use super::*;
+use crate::context::connect_to;
+
+tests![one_of_five_leads_through_faults(Url), campaigns_again_after_an_outage(Servers)];
+
+async fn one_of_five_leads_through_faults(cx: &Context) {
+    let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
+    let arguments = [url.as_str(), prefix.as_deref().unwrap_or_default()];
+    let candidates = join_all((0..5).map(|_| Child::spawn("candidate", &arguments))).await;
+    let (mut leader, mut token) = next_leader(&candidates, 0).await;
+    for fault in ["kill", "pause", "revoke", "shut down"] {
+        match fault {
+            "kill" => leader.kill(),
+            "pause" => leader.stop(),
+            "revoke" => drop(cx.other.revoke("leader").await.unwrap()),
+            _ => leader.end_input(),
+        }
+        let former = leader;
+        (leader, token) = next_leader(&candidates, token).await;
+        if fault == "pause" {
+            former.cont();
+        }
+    }
+    candidates.iter().for_each(Child::end_input);
+    let ended = join_all(candidates.iter().map(Child::wait)).await;
+    assert_eq!(ended.iter().filter(|ended| ended.status.success()).count(), 4, "all end well but the killed one");
+    let mut terms: Vec<_> = candidates.iter().flat_map(terms).collect();
+    terms.sort_by_key(|term| term.token);
+    assert!(terms.windows(2).all(|pair| pair[0].until < pair[1].from), "two leases were valid at once: {terms:?}");
+}
+
+/// Waits for a term whose fencing token is above `token`.
+async fn next_leader(candidates: &[Child], token: u128) -> (&Child, u128) {
+    let latest = || {
+        candidates
+            .iter()
+            .flat_map(|one| terms(one).into_iter().map(move |term| (one, term.token)))
+            .max_by_key(|led| led.1)
+    };
+    until("the next leader", async || latest().is_some_and(|(_, latest)| latest > token)).await;
+    latest().unwrap()
+}
+
+/// When a leader had reason to believe in its lease.
+#[derive(Debug)]
+struct Term {
+    token: u128,
+    from: u128,
+    until: u128,
+}
+
+fn terms(candidate: &Child) -> Vec<Term> {
+    let mut terms: Vec<Term> = Vec::new();
+    for line in candidate.output().lines() {
+        let mut words = line.split(' ');
+        let (event, numbers) = (words.next(), words.filter_map(|word| word.parse().ok()).collect::<Vec<_>>());
+        match (event, &numbers[..], terms.last_mut()) {
+            (Some("@leads"), &[token, from], _) => terms.push(Term { token, from, until: from }),
+            (Some("@valid"), &[until], Some(term)) => term.until = term.until.max(until),
+            (Some("@stopped"), &[at], Some(term)) => term.until = term.until.min(at),
+            _ => {}
+        }
+    }
+    terms
+}
+
+fn micros(from_now: impl FnOnce() -> Duration) -> u128 {
+    (SystemTime::UNIX_EPOCH.elapsed().unwrap() + from_now()).as_micros()
+}
+
+/// A process that campaigns until its input ends.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn candidate(arguments: &[String]) {
+    struct Stopped;
+    impl Drop for Stopped {
+        fn drop(&mut self) {
+            emit("stopped", micros(Duration::default));
+        }
+    }
+    let builder = connect_to(&arguments[0], Some(arguments[1].as_str()).filter(|prefix| !prefix.is_empty()));
+    let locks = builder.command_timeout(LONG).build().await.unwrap();
+    let leading = locks.lock("leader").ttl(SHORT_TTL / 2).fencing_token(true).lead(|lease| async move {
+        let _stopped = Stopped;
+        emit("leads", format!("{} {}", lease.fencing_token().unwrap(), micros(Duration::default)));
+        while !lease.is_stopping() {
+            emit("valid", micros(|| lease.remaining()));
+            drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);
+        }
+    });
+    let shutdown = async {
+        tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+        locks.shutdown(LONG).await;
+    };
+    tokio::join!(leading, shutdown).0.unwrap();
+}
+
+async fn campaigns_again_after_an_outage(cx: &Context) {
+    let (locks, lease) = (cx.impatient().await, RefCell::new(None::<Lease>));
+    let leading = locks.lock("k").ttl(SHORT_TTL / 4).lead(|term| {
+        let is_first = lease.replace(Some(term)).is_none();
+        async move {
+            if is_first {
+                pending::<()>().await;
+            }
+        }
+    });
+    let outage = async {
+        until("the first term", async || lease.borrow().is_some()).await;
+        let first = lease.borrow().clone().unwrap();
+        cx.servers().begin(Outage::Refusal).await;
+        first.lost().await;
+        // The next campaign begins within 1.5 s, and has to meet the outage.
+        sleep(Duration::from_secs(2)).await;
+        cx.servers().end(Outage::Refusal).await;
+    };
+    assert_eq!(tokio::join!(leading, outage).0.unwrap(), Some(()));
+}

@@ -1,0 +1,132 @@
+//! Taking a lock from its holders.
+
+use super::*;
+
+tests![
+    holders_stop_before_the_next_begins,
+    frees_nothing_by_itself,
+    unreleased_lease_runs_out,
+    finished_work_is_saved(Results),
+    follows_a_local_hand_over,
+    never_overlaps_under_contention
+];
+
+async fn holders_stop_before_the_next_begins(cx: &Context) {
+    let case = async |mode: Mode| {
+        let key = format!("{mode:?}");
+        let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
+        let calls = join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
+        let next = waiter(cx.other.lock(&key)).await;
+        let revoked = cx.other.revoke(&key).await.unwrap();
+        assert!(revoked.len() == calls.len() && revoked.iter().all(|holder| holder.owner == "ours"), "{revoked:?}");
+        let next = next.await.unwrap();
+        assert!(calls.iter().all(|call| !call.body.is_running()), "{key} has two holders");
+        for call in calls {
+            assert_eq!(lost(call.ended().await), LostReason::Revoked, "{key}");
+        }
+        next.release().await.unwrap();
+    };
+    join_all(cx.modes().into_iter().map(case)).await;
+}
+
+/// The ttl is so long that no renewal tells the holder.
+async fn frees_nothing_by_itself(cx: &Context) {
+    for mode in cx.modes() {
+        assert_eq!(cx.other.revoke("k").await.unwrap(), []);
+        let guard = hold(mode.of(cx.locks.lock_all(["j", "k"])).wait(LONG)).await;
+        for _ in 0..2 {
+            assert_eq!(cx.other.revoke("k").await.unwrap().len(), 1);
+        }
+        let holders = cx.other.status("k").await.unwrap().holders;
+        assert!(
+            matches!(&holders[..], [holder] if holder.is_revoked && holder.remaining > Some(TTL / 2)),
+            "{holders:?}"
+        );
+        assert_eq!(refused(cx.other.lock("k")).await, "ours");
+        if let Permits(permits) = mode {
+            let _second = hold(cx.other.lock("k").permits(permits)).await;
+            refused(cx.other.lock("k").permits(permits)).await;
+        }
+        guard.release().await.unwrap();
+        cx.until_holders("k", 0).await;
+    }
+}
+
+async fn unreleased_lease_runs_out(cx: &Context) {
+    let case = async |mode: Mode| {
+        let key = format!("{mode:?}");
+        let guard = hold(mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL / 2).wait(LONG)).await;
+        let end = Instant::now() + guard.lease().remaining();
+        cx.other.revoke(&key).await.unwrap();
+        let next = hold(cx.other.lock(&key).wait(LONG)).await;
+        assert!(Instant::now() >= end && !guard.lease().is_held(), "{key} was free before the end of its lease");
+        drop(guard);
+        next.release().await.unwrap();
+    };
+    join_all(cx.modes().into_iter().map(case)).await;
+}
+
+/// Otherwise the next caller would repeat it.
+async fn finished_work_is_saved(cx: &Context) {
+    let call = Call::idempotent(cx.locks.lock("k")).await;
+    cx.other.revoke("k").await.unwrap();
+    assert_eq!(call.finish().await.unwrap(), 7);
+    under(cx.locks.lock("nested"), async {
+        cx.other.revoke("nested").await.unwrap();
+        pay(cx.locks.lock("nested").fencing_token(true), returns(7)).await.unwrap();
+        assert!(cx.other.status("nested").await.unwrap().holders[0].is_revoked);
+    })
+    .await;
+    for key in ["k", "nested"] {
+        assert_eq!(pay(cx.other.lock(key), returns(8)).await.unwrap(), 7);
+    }
+}
+
+async fn follows_a_local_hand_over(cx: &Context) {
+    // A lock is handed over only within a quarter of a second, which a slow machine may miss.
+    until("a hand-over", async || {
+        let request = || cx.locks.lock("k").ttl(SHORT_TTL);
+        let first = hold(request().wait(LONG)).await;
+        let (token, second) = (first.lease().token().to_owned(), waiter(request()).await);
+        cx.other.revoke("k").await.unwrap();
+        drop(first);
+        let second = second.await.unwrap();
+        let is_handed_over = second.lease().token() == token;
+        if is_handed_over {
+            let other = waiter(cx.other.lock("k")).await;
+            assert_eq!(second.lease().lost().await, LostReason::Revoked);
+            drop(second);
+            other.await.unwrap().release().await.unwrap();
+        }
+        is_handed_over
+    })
+    .await;
+}
+
+/// 200 revocations. Each key has three callers in two processes, and a holder stays until it is stopped.
+async fn never_overlaps_under_contention(cx: &Context) {
+    let backoff = distlock::Backoff::new(Duration::from_millis(200), Duration::from_millis(400)).unwrap();
+    let case = async |number: usize| {
+        let (key, last, revocations) = (format!("k{number}"), RefCell::new(None::<Lease>), Cell::new(0));
+        let term = async || {
+            let lease = Lease::current().unwrap();
+            let before = last.replace(Some(lease));
+            assert!(before.is_none_or(|before| !before.is_held()), "{key} has two holders");
+            revocations.set(revocations.get() + cx.other.revoke(&key).await?.len());
+            pending::<Outcome>().await
+        };
+        let call = async |locks: &LockManager| {
+            while revocations.get() < 8 {
+                let work = async { if revocations.get() < 8 { term().await } else { Ok(0) } };
+                let outcome =
+                    locks.lock(&key).ttl(SHORT_TTL / 4).backoff(backoff).wait(LONG).run(work.boxed_local()).await;
+                assert!(
+                    outcome.as_ref().err().is_none_or(|error| error.is_lost() || error.is_transient()),
+                    "{outcome:?}"
+                );
+            }
+        };
+        join_all([&cx.locks, &cx.locks, &cx.other].map(call)).await;
+    };
+    join_all((0..25).map(case)).await;
+}
