@@ -9,7 +9,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --quick            a first look, in about two minutes; a full run takes about thirty
   --only <workload>  only this one; may be repeated: shared, apart, network, contended, held, redlock, frozen,
                      postgres, postgresheld; and for docs/resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for docs/recipes.md: recipes, etcdheld
+                     for docs/recipes.md: recipes, etcdheld; for docs/operations.md: lists, leaders
   --write            write the pages also after a quick or partial run, with what that has measured
 
 Peers in other languages take part where they are installed, or where these variables say:

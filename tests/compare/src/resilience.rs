@@ -2,6 +2,7 @@
 
 mod cleaning;
 mod forwarder;
+mod operations;
 mod outage;
 mod overload;
 mod poolers;
@@ -31,13 +32,14 @@ This page measures what [Outages and overload](guides/outages.md) describes. Unl
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 2] = [
+const PAGES: [(&str, &str, &[Scenario]); 3] = [
     (
         "resilience.md",
         RESILIENCE,
         &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO],
     ),
     ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::HELD]),
+    ("operations.md", operations::ABOUT, &[operations::LISTS, operations::LEADERS]),
 ];
 
 pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {

@@ -28,7 +28,8 @@ impl Store {
             Some("ZooKeeper") => {
                 // The tests turn the optimizing compiler off.
                 let flags = "-XX:TieredStopAtLevel=4".to_owned();
-                Store::ZooKeeper(zookeeper::Options { flags, ..Default::default() }.start().await)
+                let config = "maxSessionTimeout=4000000".to_owned();
+                Store::ZooKeeper(zookeeper::Options { flags, config, ..Default::default() }.start().await)
             }
             Some("Kubernetes") => {
                 let cluster = Kubernetes::start().await;
@@ -62,14 +63,17 @@ impl Store {
     }
 
     pub(super) async fn connect_at(&self, address: &str) -> LockManager {
-        connect(match self {
+        connect(self.url_at(address)).await
+    }
+
+    pub(super) fn url_at(&self, address: &str) -> String {
+        match self {
             Store::Redis(server) => server.url_at(address),
             Store::Postgres(server) => server.url_at(address),
             Store::Etcd(_) => format!("etcd://{address}"),
             Store::ZooKeeper(_) => format!("zookeeper://{address}"),
             Store::Kubernetes(cluster) => cluster.url_at("locks", address),
-        })
-        .await
+        }
     }
 }
 
