@@ -106,6 +106,10 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
     is_refused(builder(url("shop", format!("token_file={file}"))), "401").await;
     cluster.request("DELETE", &format!("{accounts}/app"), None).await;
     eventually("the old token to fail", async || locks.ping().await.is_err()).await;
+    // Each 401 ends the connection that they share.
+    for refused in futures_util::future::join_all((0..16).map(|_| locks.status("k"))).await {
+        assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("401")), "{refused:?}");
+    }
     new_token().await;
     eventually("the new token to work", async || locks.ping().await.is_ok()).await;
 

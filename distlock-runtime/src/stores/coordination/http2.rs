@@ -32,6 +32,9 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// No answer that distlock asks for is nearly as long.
 const LONGEST_BODY: usize = 256 << 20;
 
+/// Why a request has failed that came after a GOAWAY. The server hasn't looked at it, so it can be sent again.
+pub(crate) const UNPROCESSED: &str = "the server takes no more requests on it";
+
 pub(crate) struct Http2 {
     sender: SendRequest<Bytes>,
     origin: String,
@@ -143,7 +146,7 @@ impl Http2 {
     /// Sends a request, and reads its whole answer.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, String> {
         let (response, _stream) = self.send(request, body, true).await?;
-        let (head, mut stream) = response.await.map_err(text)?.into_parts();
+        let (head, mut stream) = response.await.map_err(unsent)?.into_parts();
         let mut response = Response { status: head.status, headers: head.headers, body: Vec::new() };
         while read_into(&mut stream, &mut response.body).await? {}
         response.headers.extend(stream.trailers().await.map_err(text)?.unwrap_or_default());
@@ -159,8 +162,8 @@ impl Http2 {
     ) -> Result<(ResponseFuture, SendStream<Bytes>), String> {
         // The error would quote the header.
         let request = request.body(()).map_err(|_| "the token has characters that HTTP doesn't allow")?;
-        let mut sender = self.sender.clone().ready().await.map_err(text)?;
-        let (response, mut stream) = sender.send_request(request, body.is_empty() && is_whole).map_err(text)?;
+        let mut sender = self.sender.clone().ready().await.map_err(unsent)?;
+        let (response, mut stream) = sender.send_request(request, body.is_empty() && is_whole).map_err(unsent)?;
         if !body.is_empty() {
             // A server may answer before it has read the body.
             let _ = stream.send_data(body, is_whole);
@@ -175,6 +178,11 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
     stream.flow_control().release_capacity(chunk.len()).map_err(text)?;
     body.extend_from_slice(&chunk);
     if body.len() > LONGEST_BODY { Err("the answer is too long".to_owned()) } else { Ok(true) }
+}
+
+fn unsent(error: h2::Error) -> String {
+    let is_refused = error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
+    if is_refused { UNPROCESSED.to_owned() } else { text(error) }
 }
 
 fn text(error: impl std::fmt::Display) -> String {

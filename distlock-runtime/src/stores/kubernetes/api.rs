@@ -15,7 +15,7 @@ use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::http2::{self, Http2, Response};
+use crate::stores::coordination::http2::{self, Http2, Response, UNPROCESSED};
 use crate::stores::coordination::link::{Attempt, Connection, IoThread, Link, Task};
 use crate::stores::coordination::target::Target;
 
@@ -87,23 +87,25 @@ impl Api {
     }
 
     async fn send(&self, method: &Method, path: &str, body: Bytes, time: Duration) -> Reply<Response> {
-        let mut connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
-        if connection.client.is_going_away() {
-            connection.retire();
-            connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
-        }
+        let begin = Time::now();
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let mut request = connection.client.request(method.clone(), path).header("content-type", kind);
-        if let Some(token) = self.token(time).await? {
-            request = request.header("authorization", format!("Bearer {token}"));
+        loop {
+            let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+            let mut request = connection.client.request(method.clone(), path).header("content-type", kind);
+            if let Some(token) = self.token(time).await? {
+                request = request.header("authorization", format!("Bearer {token}"));
+            }
+            let response = connection.within(time, connection.client.call(request, body.clone())).await?;
+            // The server ends a connection after a 401. After an error of its own, another server may do better.
+            let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
+            if !response.as_ref().is_ok_and(|response| is_usable(response.status)) {
+                connection.retire();
+            }
+            if !response.as_ref().is_err_and(|why| why == UNPROCESSED) || Time::now().saturating_since(begin) >= time {
+                let broke = |why| format!("the connection to {} broke ({why})", connection.name);
+                return response.map_err(|why| StoreError::interrupted(broke(why)));
+            }
         }
-        let response = connection.within(time, connection.client.call(request, body)).await?;
-        // The server ends a connection after a 401. After an error of its own, another server may do better.
-        let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
-        if !response.as_ref().is_ok_and(|response| is_usable(response.status)) {
-            connection.retire();
-        }
-        response.map_err(|why| StoreError::interrupted(format!("the connection to {} broke ({why})", connection.name)))
     }
 
     /// One request refreshes an old token. If that fails or takes long, the old one is used: only a 401 says that it has expired.
