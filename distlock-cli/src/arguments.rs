@@ -20,7 +20,7 @@ const EXIT_CODES_OF_RUN: &str = "The command gets DISTLOCK_KEY and, with an excl
 Exit codes:
   the command's own, or 128 + the signal that has ended it
   75   the lock is busy, and the command didn't run
-  76   the lock was lost or revoked, and the command was stopped
+  76   the lock was lost or revoked while the command ran
   125  the store can't be reached, or refuses the request; the command didn't run
   126  the command can't be executed
   127  the command doesn't exist";
@@ -31,10 +31,10 @@ Exit codes:
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,
-    /// Prints JSON in place of a table
+    /// Prints JSON in place of a table. It has no effect on `run`
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Logs each request to standard error
+    /// Writes the whole log of the library to standard error
     #[arg(long, short, global = true)]
     pub(crate) verbose: bool,
     #[command(flatten)]
@@ -56,6 +56,7 @@ pub(crate) enum Command {
         watch: bool,
     },
     /// Shows the holders, the waiters and the saved result of a key
+    #[command(alias = "status")]
     Show {
         key: String,
         /// Also prints the saved result, which may contain personal data
@@ -104,7 +105,7 @@ pub(crate) struct Store {
     /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable
     #[arg(long, global = true, env = "DISTLOCK_URL", hide_env_values = true)]
     pub(crate) url: Option<String>,
-    /// The `prefix` of your services on Redis and etcd, if it isn't lock:
+    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:`
     #[arg(long, global = true, env = "DISTLOCK_STORE_PREFIX", value_name = "PREFIX")]
     pub(crate) store_prefix: Option<String>,
     /// How many replicas of Redis must confirm a lock

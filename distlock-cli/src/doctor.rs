@@ -15,7 +15,7 @@ pub(crate) async fn doctor(locks: &LockManager, output: Output) -> Outcome {
         Severity::Ok => "No problems were found.",
         Severity::Unknown => "No problems were found, but some settings are unknown.",
         Severity::Warning => "Locks work. Read the warnings.",
-        _ => "Locks aren't safe.",
+        _ => "Locks don't work, or aren't safe.",
     };
     output.print(json, || format!("{}\n{verdict}\n", table(findings.iter().flat_map(rows))))?;
     Ok(if is_safe { 0 } else { NEGATIVE })

@@ -10,7 +10,7 @@ use distlock::LockManager;
 use distlock::store::Lock;
 use serde_json::{Value, json};
 
-use crate::failure::{Failure, NEGATIVE, Outcome};
+use crate::failure::{Failure, NEGATIVE, Outcome, note};
 use crate::output::{Output, printable, timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -79,6 +79,9 @@ pub(crate) async fn forget(locks: &LockManager, key: &str, output: Output) -> Ou
     let said =
         if forgotten { "has no saved result now; the next call does the work again" } else { "had no saved result" };
     output.print(|| json!({ "key": key, "forgotten": forgotten }), || format!("`{}` {said}\n", printable(key)))?;
+    if locks.status(key).await.is_ok_and(|status| status.is_held()) {
+        note("the lock is held, so its holder may still save a result");
+    }
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 

@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         return run::supervisor::main();
     }
     let arguments = Arguments::read();
-    log(arguments.verbose);
+    log(arguments.verbose, matches!(arguments.command, Command::Migrate));
     // The parent-death signal of a command is tied to the thread that starts it, so that has to be this one.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
@@ -62,11 +62,16 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
     }
 }
 
-/// Without `--verbose` this shows only errors, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
-fn log(verbose: bool) {
+/// Without `--verbose` this shows only failures, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
+fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
-        let is_error = *event.level() == Level::ERROR && event.fields().field("held_for").is_none();
-        event.is_event() && event.target() == "distlock" && (verbose || is_error)
+        let has = |field| event.fields().field(field).is_some();
+        let is_failure = match *event.level() {
+            Level::ERROR => !has("held_for"),
+            Level::WARN => all_warnings || has("result") && has("error"),
+            _ => false,
+        };
+        event.is_event() && event.target() == "distlock" && (verbose || is_failure)
     });
     tracing_subscriber::registry()
         .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).with_filter(filter))

@@ -13,14 +13,14 @@ use std::time::Duration;
 use distlock::{Lease, LockError, LockManager, LockRequest, LostReason, Mode, OnLost};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use self::signals::{Signals, exit_code, suspend};
+use self::signals::{Signals, end_by, exit_code, suspend};
 use crate::arguments::{Run, Store};
 use crate::failure::{Failure, Outcome, note};
 
 /// Saved results have this name, so an annotated function never takes one for its own.
 const NAME: &str = "distlock run";
 
-/// How long a release, or a result, may take after the store has failed once.
+/// How long a release may take after the store has failed once.
 const LAST_REQUESTS: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy)]
@@ -36,6 +36,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let locks =
         if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };
     let (mut signals, phase) = (Signals::listen()?, Cell::new(Phase::Waiting));
+    let mut was_interrupted = false;
     let outcome = {
         let mut call = pin!(call(&locks, &run, &phase));
         loop {
@@ -44,6 +45,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
                 outcome = &mut call => break outcome,
                 signal = signals.next() => signal,
             };
+            was_interrupted |= signal == Signal::INT;
             match (phase.get(), signal) {
                 (Phase::Running(group), _) => drop(kill_process_group(group, signal)),
                 (_, Signal::TSTP) => suspend(),
@@ -52,8 +54,19 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
             }
         }
     };
-    locks.shutdown(LAST_REQUESTS).await;
-    outcome
+    // Without its result the job would run again, so that gets as long as the lease may last.
+    let has_result = run.idempotent.is_some() && matches!((phase.get(), &outcome), (Phase::Ended, Ok(0)));
+    tokio::select! {
+        () = locks.shutdown(if has_result { run.ttl.max(LAST_REQUESTS) } else { LAST_REQUESTS }) => {}
+        () = async { while [Signal::WINCH, Signal::TSTP].contains(&signals.next().await) {} }, if has_result => {
+            note("the result may not be saved");
+        }
+    }
+    let code = outcome.unwrap_or_else(Failure::report);
+    if was_interrupted && code == exit_code(Signal::INT.as_raw()) {
+        end_by(Signal::INT);
+    }
+    Ok(code)
 }
 
 async fn call(locks: &LockManager, run: &Run, phase: &Cell<Phase>) -> Outcome {

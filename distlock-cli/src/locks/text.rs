@@ -16,7 +16,7 @@ pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
         return format!("no {}locks are held{hint}\n", if prefix.is_empty() { "" } else { "such " });
     }
     let row = |lock: &LockStatus, holder: &Holder| {
-        let (key, waiters) = (lock.key.clone(), lock.waiters.len().to_string());
+        let (key, waiters) = (quoted(&lock.key), lock.waiters.len().to_string());
         [
             key,
             holder.owner.clone(),
@@ -54,6 +54,14 @@ pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
     }
     let when = "Each holder stops at its next renewal. The lock is free then, or when the lease ends";
     format!("`{key}` is revoked. {when}.\n\n{}", holders(revoked))
+}
+
+/// A key that would be misread is written as bash reads it.
+fn quoted(key: &str) -> String {
+    if key == key.trim() && key == printable(key) && !key.starts_with("$'") {
+        return key.to_owned();
+    }
+    format!("$'{}'", key.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
 fn holders(holders: &[Holder]) -> String {
@@ -95,4 +103,15 @@ fn lease(holder: &Holder) -> String {
 
 fn known(text: Option<String>) -> String {
     text.unwrap_or_else(|| UNKNOWN.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{printable, quoted};
+
+    #[test]
+    fn keys_that_look_alike_are_told_apart() {
+        let shown = ["a b", "a ", "a\tb", r"a\tb", "it's\n"].map(|key| printable(&quoted(key)));
+        assert_eq!(shown, ["a b", "$'a '", r"$'a\tb'", r"a\tb", r"$'it\'s\n'"]);
+    }
 }

@@ -9,7 +9,7 @@ use distlock::Lease;
 use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
 
-use super::signals::{exit_code, suspend};
+use super::signals::{exit_code, reset, suspend};
 use super::supervisor::Supervisor;
 use super::terminal::Terminal;
 use crate::failure::Failure;
@@ -42,6 +42,8 @@ impl Group {
                 // `pkill -9 distlock` ends the supervisor, too.
                 #[cfg(target_os = "linux")]
                 process::set_parent_process_death_signal(Some(Signal::KILL))?;
+                // A shell ignores these in `$(..)`. They tell us when the command needs the terminal.
+                [Signal::TTIN, Signal::TTOU].into_iter().for_each(reset);
                 register()
             });
         }
@@ -72,6 +74,8 @@ impl Group {
         loop {
             match wait() {
                 Ok(Some((id, status))) => match status.stopping_signal().and_then(Signal::from_named_raw) {
+                    // This is how an editor handles Ctrl-Z.
+                    Some(Signal::STOP) if self.terminal.is_lent() => self.stopped(Signal::TSTP),
                     Some(Signal::STOP) => {}
                     Some(signal) => self.stopped(signal),
                     None if id == self.id => {

@@ -28,16 +28,17 @@ pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> 
         if let Some(code) = group.reap() {
             break code;
         }
+        // Only a revoked lock is certain to stay ours for the rest of its lease.
+        let is_lost = !lease.is_held();
+        if is_lost && lease.lost().await != LostReason::Revoked {
+            deadline = Duration::ZERO;
+        }
         if !is_stopping {
             // Renewals keep more than half of the ttl. With a quarter left they have failed, and the command needs its time to end.
             is_stopping = lease.remaining() < run.ttl / 4 || now() >= deadline;
-            deadline = if is_stopping {
-                stop(&group, lease, deadline).await
-            } else {
-                deadline.max(last_moment(lease, run.ttl))
-            };
-            supervisor.kill_at(deadline);
+            deadline = if is_stopping { stop(&group, deadline) } else { deadline.max(last_moment(lease, run.ttl)) };
         }
+        supervisor.kill_at(deadline);
         // The supervisor does the same, also if this process is paused or killed.
         let left = deadline.checked_sub(now()).unwrap_or_else(|| {
             group.signal(Signal::KILL);
@@ -48,12 +49,17 @@ pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> 
         }
         tokio::select! {
             _ = children.recv() => {}
-            _ = lease.lost(), if !is_stopping => {}
+            _ = lease.lost(), if !is_lost => {}
             () = sleep(left.min(run.ttl / 16)) => {}
         }
     };
+    let was_stopped = is_stopping || now() >= deadline;
+    if was_stopped {
+        // Outside Linux, members that aren't our children may be left.
+        group.signal(Signal::KILL);
+    }
     supervisor.dismiss();
-    if is_stopping || now() >= deadline {
+    if was_stopped {
         return Err(Failure::with(
             LOST,
             format!("lock `{}` wasn't renewed in time, so the command was stopped", run.key),
@@ -69,12 +75,10 @@ fn last_moment(lease: &Lease, ttl: Duration) -> Duration {
 }
 
 /// Asks the group to end. Returns when it has to be killed.
-async fn stop(group: &Group, lease: &Lease, deadline: Duration) -> Duration {
-    // Only a revoked lock is certain to stay ours for the rest of its lease.
-    if now() >= deadline || !lease.is_held() && lease.lost().await != LostReason::Revoked {
-        return Duration::ZERO;
+fn stop(group: &Group, deadline: Duration) -> Duration {
+    if now() < deadline {
+        group.signal(Signal::TERM);
+        group.signal(Signal::CONT);
     }
-    group.signal(Signal::TERM);
-    group.signal(Signal::CONT);
     deadline.min(now() + GRACE)
 }

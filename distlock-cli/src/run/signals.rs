@@ -51,6 +51,17 @@ pub(super) fn ignore(signal: Signal) {
     unsafe { libc::signal(signal.as_raw(), libc::SIG_IGN) };
 }
 
+pub(super) fn reset(signal: Signal) {
+    // SAFETY: this installs no handler.
+    unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
+}
+
+/// Ends this process by the signal. Only so does a shell take Ctrl-C as the end of its loop or script.
+pub(super) fn end_by(signal: Signal) {
+    reset(signal);
+    let _ = kill_process(getpid(), signal);
+}
+
 /// Stops this process, and returns when it is continued.
 pub(super) fn suspend() {
     let _ = kill_process(getpid(), Signal::STOP);

@@ -18,6 +18,10 @@ impl Terminal {
         // In the background, this signal would stop us when we write a message or take the terminal back.
         ignore(Signal::TTOU);
         self.0 = File::open("/dev/tty").ok().filter(|terminal| is_ours(terminal) && tcsetpgrp(terminal, group).is_ok());
+        self.is_lent()
+    }
+
+    pub(super) fn is_lent(&self) -> bool {
         self.0.is_some()
     }
 

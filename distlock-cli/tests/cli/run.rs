@@ -109,11 +109,49 @@ async fn the_command_ends_also_if_the_supervisor_is_killed() {
 
 #[tokio::test]
 async fn the_group_ends_while_distlock_is_paused() {
-    let (child, grandchild) = script(MEMORY, "k --ttl 4s", STUBBORN).await;
+    let server = Server::start().await;
+    let (child, grandchild) = script(&server.url(), "k --ttl 10s", STUBBORN).await;
     signal(&child, Signal::STOP);
-    until_state(&grandchild, 'Z').await;
+    // Nobody reaps it during the pause.
+    let mut next = distlock(&server.url(), &format!("run k --wait 60s -- cat /proc/{grandchild}/stat"));
+    let found = output(&mut next).await;
+    assert!(found.stdout.contains(") Z ") || found.stderr.contains("No such"), "{}{}", found.stdout, found.stderr);
     signal(&child, Signal::CONT);
     assert_eq!(ended(child).await.code, Some(76));
+}
+
+#[tokio::test]
+async fn a_loss_ends_the_grace_period() {
+    let server = Server::start().await;
+    let text = "trap 'echo asked' TERM; echo; while :; do sleep 0.1; echo tick >&2; done";
+    let (mut child, _) = script(&server.url(), "k --ttl 20s --verbose", text).await;
+    server.kill();
+    assert_eq!(next_line(&mut child).await, "asked");
+    server.relaunch().await;
+    let Ended { code, stderr, .. } = ended(child).await;
+    let after_the_loss = stderr.split_once("held_for").map_or("", |(_, rest)| rest);
+    assert!(code == Some(76) && after_the_loss.matches("tick").count() < 10, "{code:?}: {stderr}");
+}
+
+#[tokio::test]
+async fn a_success_is_saved_after_an_outage() {
+    let server = Server::start().await;
+    let (mut child, _) = script(&server.url(), "k --ttl 10m --idempotent 1h --timeout 200ms", "echo; cat").await;
+    server.shut_down().await;
+    drop(child.stdin.take());
+    // The outage has to outlast what a mere release waits for.
+    tokio::time::sleep(std::time::Duration::from_secs(7)).await;
+    server.relaunch().await;
+    assert_eq!(ended(child).await.code, Some(0));
+    let again = output(&mut distlock(&server.url(), "run k --idempotent 1h -- echo again")).await;
+    assert_eq!((again.code, again.stdout.as_str()), (Some(0), ""));
+}
+
+#[tokio::test]
+async fn ctrl_c_ends_distlock_by_the_signal() {
+    let (mut child, _) = script(MEMORY, "k", "echo; exec sleep 600").await;
+    signal(&child, Signal::INT);
+    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&child.wait().await.unwrap()), Some(Signal::INT.as_raw()));
 }
 
 #[tokio::test]
@@ -155,10 +193,11 @@ async fn ctrl_z_suspends_both() {
     assert_eq!(ended(child).await.code, Some(0));
 }
 
-/// `script` of util-linux provides the terminal. The shell behind the command needs it back.
+/// `script` of util-linux provides the terminal. The shell behind the command needs it back. A shell ignores TTIN in `$(..)`.
 #[tokio::test]
 async fn a_command_can_read_the_terminal() {
-    let line = format!("'{BINARY}' --url {MEMORY} run k -- sh -c 'read a; echo got $a'; read b; echo then $b");
+    let line =
+        format!("(trap '' TTIN; '{BINARY}' --url {MEMORY} run k -- sh -c 'read a; echo got $a'); read b; echo then $b");
     let mut terminal = Command::new("script");
     terminal.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = terminal.kill_on_drop(true).spawn().unwrap();
