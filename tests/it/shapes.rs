@@ -35,7 +35,7 @@ impl Probe {
         lease.ensure_held()?;
         let (value, token) = (self.value(lease.key()).await, lease.token().to_string());
         let owner = value.as_deref().and_then(|value| value.strip_prefix(&token));
-        assert!(owner.is_some_and(|owner| owner.starts_with('/')), "{value:?} for {lease:?}");
+        assert!(owner.is_some_and(|owner| owner.starts_with("--")), "{value:?} for {lease:?}");
         Ok(lease.key().to_owned())
     }
 

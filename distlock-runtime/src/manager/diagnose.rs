@@ -16,6 +16,9 @@ const PINGS: usize = 9;
 
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
+/// The checks whose errors keep a lock from being acquired.
+const CAUSES: [&str; 2] = ["tables", "replicas"];
+
 impl LockManager {
     /// Checks whether the store is set up for locks, and says what to change: version, permissions, eviction, persistence, replicas,
     /// pooler, compaction, TLS and latency, as far as the store has them. Locks aren't safe if a finding has [`Severity::Error`].
@@ -38,6 +41,11 @@ impl LockManager {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
             }
+            // A missing table or a replica explains that, and no right is missing.
+            Err(_)
+                if findings
+                    .iter()
+                    .any(|finding| CAUSES.contains(&finding.check) && finding.severity == Severity::Error) => {}
             Err(error) => findings.push(refused(Severity::Error, "locks", &error)),
         }
         findings

@@ -59,7 +59,8 @@ impl LockRequest {
             let lease = || cell.get().cloned().unwrap_or_else(Lease::none);
             let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
             match run(|| Ok(prepared), async { Ok(task(lease()).await) }, by_outcome()).await {
-                Ok(output) if lease().check() == Err(LostReason::Released) => return Ok(Some(output)),
+                // The lease outlasts the task while one of its `spawn_blocking` closures runs.
+                Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => return Ok(Some(output)),
                 Ok(_) | Err(LockError::Lost { .. } | LockError::Store { .. } | LockError::ShuttingDown) => {}
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),

@@ -108,7 +108,8 @@ impl LockManager {
         let key = Key::new(key.into())?;
         let holders =
             self.engine.store.revoke(self.about(&key)).await.map_err(|error| failed("revoke", &key, error))?;
-        let (revoked, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|holder| holder.is_revoked);
+        let (revoked, others): (Vec<_>, Vec<_>) =
+            holders.into_iter().partition(|holder| holder.is_revoked && !holder.is_kept_by_transaction);
         events::revoked(self.engine.shown_keys, &key, &revoked);
         let text = match others.first() {
             None => return Ok(revoked),

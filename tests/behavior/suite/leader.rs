@@ -7,7 +7,11 @@ use harness::process::{Child, emit};
 use super::*;
 use crate::context::connect_to;
 
-tests![one_of_five_leads_through_faults(Url), campaigns_again_after_an_outage(Servers)];
+tests![
+    one_of_five_leads_through_faults(Url),
+    campaigns_again_after_an_outage(Servers),
+    a_blocking_closure_may_outlast_the_task
+];
 
 async fn one_of_five_leads_through_faults(cx: &Context) {
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
@@ -120,4 +124,15 @@ async fn campaigns_again_after_an_outage(cx: &Context) {
         cx.servers().end(Outage::Refusal).await;
     };
     assert_eq!(tokio::join!(leading, outage).0.unwrap(), Some(()));
+}
+
+async fn a_blocking_closure_may_outlast_the_task(cx: &Context) {
+    let ((_open, gate), mut terms) = (std::sync::mpsc::channel::<()>(), 0);
+    let mut gate = Some(gate);
+    let leading = cx.locks.lock("k").ttl(LONG).lead(|lease| {
+        let gate = gate.take().unwrap();
+        terms += 1;
+        async move { drop(lease.spawn_blocking(move || gate.recv())) }
+    });
+    assert_eq!((leading.await.unwrap(), terms), (Some(()), 1));
 }

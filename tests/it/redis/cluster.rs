@@ -68,7 +68,7 @@ async fn notifications_cross_nodes() {
         guard.release().await.unwrap();
         let message = soon("the notification", heard.on_message().next()).await.unwrap();
         let next = waiting.await.unwrap().unwrap();
-        assert_eq!(message.get_payload::<String>().unwrap(), next.lease().token().to_string());
+        assert!(message.get_payload::<String>().unwrap().starts_with(&format!("{}--", next.lease().token())));
         next.release().await.unwrap();
     }
 }

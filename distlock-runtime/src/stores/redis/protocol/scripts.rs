@@ -116,9 +116,10 @@ pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
 }
 
 /// What several scripts have in common. It replaces the line `-- include <name>`.
-const PARTS: [(&str, &str); 7] = [
+const PARTS: [(&str, &str); 8] = [
     ("-- include value\n", include_str!("scripts/parts/value.lua")),
     ("-- include holders\n", include_str!("scripts/parts/holders.lua")),
+    ("-- include stored\n", include_str!("scripts/parts/stored.lua")),
     ("-- include attempts\n", include_str!("scripts/parts/attempts.lua")),
     ("-- include fence\n", include_str!("scripts/parts/fence.lua")),
     ("-- include reservation\n", include_str!("scripts/parts/reservation.lua")),

@@ -201,16 +201,12 @@ impl Redlock {
         let mut round = Round::with_all(&self.nodes, |place| may_stand(&requests, place), ask);
         let mut extended: Vec<Lock<'_>> = Vec::new();
         let renewed = |index: usize, held: Result<bool, StoreError>| {
+            // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
+            if requests.iter().any(|request| request.index == index && request.attempt.is_revoked()) {
+                return answer(index, Err(StoreError::revoked()));
+            }
             extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
-            let is_revoked = |request: &Request| request.index == index && request.attempt.is_revoked();
-            answer(
-                index,
-                match held {
-                    Ok(true) => Ok(Renewed::Extended),
-                    _ if requests.iter().any(is_revoked) => Err(StoreError::revoked()),
-                    held => held.map(|_| Renewed::Lost),
-                },
-            );
+            answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
         };
         self.decide(&requests, locks.len(), &mut round, renewed).await;
         self.set_missing(&extended).await;

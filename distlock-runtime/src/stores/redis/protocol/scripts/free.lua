@@ -11,7 +11,8 @@
 
 if ARGV[2] then
   -- include shares
-  return release_share(KEYS[1], ARGV[2], ARGV[1], milliseconds())
+  -- include stored
+  return release_share(KEYS[1], ARGV[2], stored(KEYS[1], ARGV[2], ARGV[1]), milliseconds())
 end
 if state_of(redis.call('GET', KEYS[1]), ARGV[1]) then
   return redis.call('DEL', KEYS[1])

@@ -43,6 +43,7 @@ end
 -- Redis makes these functions anew in each run. So the usual cases come first.
 -- include reservation
 -- include shares
+-- include stored
 -- include queue
 
 local now, left = milliseconds(), 0
@@ -51,7 +52,7 @@ if queued and store ~= '' then
 end
 local freed = 0
 if kind ~= '' then
-  freed = release_share(lock, kind, value, now)
+  freed = release_share(lock, kind, stored(lock, kind, value), now)
 elseif state_of(ask('GET', lock), value) then
   freed = redis.call('DEL', lock)
 end

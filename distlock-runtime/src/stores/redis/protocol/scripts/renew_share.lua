@@ -9,10 +9,11 @@
 
 -- include value
 -- include shares
+-- include stored
 
-local now = milliseconds()
-if not is_held_by(KEYS[1], ARGV[3], ARGV[1], now) then
-  return is_held_by(KEYS[1], ARGV[3], revoked(ARGV[1]), now) and -1 or 0
+local now, value = milliseconds(), stored(KEYS[1], ARGV[3], ARGV[1])
+if not is_held_by(KEYS[1], ARGV[3], value, now) then
+  return is_held_by(KEYS[1], ARGV[3], revoked(value), now) and -1 or 0
 end
-set_share(KEYS[1], ARGV[3], ARGV[1], tonumber(ARGV[2]), now)
+set_share(KEYS[1], ARGV[3], value, tonumber(ARGV[2]), now)
 return 1

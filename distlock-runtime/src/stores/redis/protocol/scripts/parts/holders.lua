@@ -13,10 +13,11 @@ local function holders(lock, now)
   local shares, found = ask('ZRANGE', lock, 0, MOST_LISTED, 'WITHSCORES') or {'', 0}, {}
   for i = 1, #shares, 2 do
     local kind, value = string.match(shares[i], '^([rp]%d*):(.*)$')
-    if not kind and not string.find(shares[i], '^#%d+$') then
+    local expires = tonumber(shares[i + 1])
+    if (not kind or expires >= COUNTS) and not string.find(shares[i], '^#%d+$') then
       return {{'', '', -1}}
-    elseif kind and tonumber(shares[i + 1]) > now then
-      found[#found + 1] = {kind, brief(value), math.min(shares[i + 1] - now, COUNTS)}
+    elseif kind and expires > now then
+      found[#found + 1] = {kind, brief(value), expires - now}
     end
   end
   return found
