@@ -112,7 +112,11 @@ async fn a_lock_ends_unless_it_is_renewed(store: Arc<dyn Store>) {
         sleep(SHORT / 3).await;
         begun = Instant::now();
         renewed(&store, anna).await;
-        refused(&store, ben).await;
+        if matches!(acquire(&store, &[ben]).await, Acquired::Granted(_)) {
+            // Only a very slow machine takes a whole ttl for two requests.
+            assert!(begun.elapsed() >= SHORT, "`acquire` granted `{key}` {:?} after its renewal", begun.elapsed());
+            break;
+        }
     }
     granted_after_the_ttl(&store, ben, begun).await;
     not_renewed(&store, anna).await;

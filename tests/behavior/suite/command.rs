@@ -28,7 +28,8 @@ async fn output(cx: &Context, line: &str, code: i32) -> String {
 }
 
 async fn json(cx: &Context, line: &str) -> Value {
-    serde_json::from_str(&output(cx, &format!("--json {line}"), 0).await).unwrap()
+    // Warnings follow, from standard error.
+    serde_json::from_str(output(cx, &format!("--json {line}"), 0).await.lines().next().unwrap()).unwrap()
 }
 
 /// Starts a command that runs until its input ends. Returns it with its fencing token.

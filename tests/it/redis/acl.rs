@@ -109,6 +109,7 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
         }
         "+get" | "+del" | "+eval" | "+evalsha" => release().await,
         "+time" => lock().fencing_token(true).acquire().await.unwrap_err(),
+        "+scan" => manager.list("").into_vec().await.unwrap_err(),
         // Those of locks that several may hold.
         "+exists" => lock().mode(distlock::Mode::Read).acquire().await.unwrap_err(),
         // Those of a caller that has waited.
