@@ -106,8 +106,14 @@ pub(crate) struct Store {
     #[arg(long, global = true, env = "DISTLOCK_URL", hide_env_values = true)]
     pub(crate) url: Option<String>,
     /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:`
-    #[arg(long, global = true, env = "DISTLOCK_STORE_PREFIX", value_name = "PREFIX")]
-    pub(crate) store_prefix: Option<String>,
+    #[arg(
+        long = "store-prefix",
+        id = "store-prefix",
+        global = true,
+        env = "DISTLOCK_STORE_PREFIX",
+        value_name = "PREFIX"
+    )]
+    pub(crate) prefix: Option<String>,
     /// How many replicas of Redis must confirm a lock
     #[arg(long, global = true, env = "DISTLOCK_REPLICA_ACKS", value_name = "NUMBER")]
     pub(crate) replica_acks: Option<u32>,

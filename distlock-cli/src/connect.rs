@@ -16,7 +16,7 @@ impl Store {
         let unset = || Failure::with(USAGE, "no store is set; pass `--url redis://host`, or set DISTLOCK_URL");
         let mut builder =
             LockManager::builder().url(self.url.as_ref().filter(|url| !url.trim().is_empty()).ok_or_else(unset)?);
-        if let Some(prefix) = &self.store_prefix {
+        if let Some(prefix) = &self.prefix {
             builder = builder.prefix(prefix);
         }
         if let Some(acks) = self.replica_acks {

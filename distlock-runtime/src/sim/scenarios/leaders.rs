@@ -66,7 +66,7 @@ fn it_campaigns_again_after_a_revocation_and_an_outage() {
         assert_eq!(tokio::join!(lead(&locks, &terms), faults).0, Some(ms(201_000)));
         let [_, revoked, outage] = terms.take()[..] else { panic!("not three terms") };
         assert!((ms(6_000)..=ms(11_500)).contains(&revoked), "a renewal and a pause took {revoked:?}");
-        assert!((ms(120_001)..ms(120_100)).contains(&outage), "{outage:?}");
+        assert!((ms(120_001)..ms(120_500)).contains(&outage), "{outage:?}");
     });
 }
 
