@@ -1,5 +1,6 @@
 //! Locks in PostgreSQL: what only this store has.
 
+mod batches;
 pub(crate) mod connecting;
 mod faults;
 mod migrations;

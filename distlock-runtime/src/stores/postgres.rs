@@ -10,8 +10,10 @@ mod catalog;
 mod queries;
 mod answers;
 mod owner;
+mod group_commit;
 mod pools;
 mod pool;
+mod batch;
 mod connection;
 mod backend_pid;
 mod errors;
@@ -51,7 +53,7 @@ pub(crate) struct Settings<'a> {
 pub(crate) fn open(url: &str, settings: &Settings<'_>) -> Result<Arc<dyn Store>, LockError> {
     let parameters = Parameters::read(url, |name| std::env::var(name).ok())?;
     let chosen = settings.schema.or(parameters.get("schema"));
-    let (schema, pool_size) = (chosen.unwrap_or("public"), settings.pool_size.unwrap_or(10));
+    let (schema, pool_size) = (chosen.unwrap_or("public"), settings.pool_size.unwrap_or(2));
     if !(1..=1_000).contains(&pool_size) {
         return Err(invalid("pool_size", format!("{pool_size}; it must be from 1 to 1,000")));
     }

@@ -31,9 +31,10 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 10. Range: 1 to 1,000. Needs the Cargo feature
+    /// Sets how many PostgreSQL connections the calls of one Tokio runtime may use. Default: 2. Range: 1 to 1,000. Needs the Cargo feature
     /// `postgres`.
     ///
+    /// Concurrent calls share statements, so they need few.
     /// Renewals and other background work use up to half as many again, but at least two, and notifications use one. Idle connections are
     /// closed. If the server refuses a further connection, requests queue for the open ones.
     #[cfg(feature = "postgres")]

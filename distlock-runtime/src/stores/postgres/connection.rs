@@ -271,7 +271,10 @@ impl Connection {
     /// Explains an error. It may be about this connection, or have left a transaction open, so a new one is the safe choice.
     fn close_after(&self, error: Error) -> StoreError {
         // These are about one statement. A full server might not give the connection back.
-        if !matches!(error.code(), Some(&(SqlState::QUERY_CANCELED | SqlState::UNDEFINED_TABLE))) {
+        if !matches!(
+            error.code(),
+            Some(&(SqlState::QUERY_CANCELED | SqlState::LOCK_NOT_AVAILABLE | SqlState::UNDEFINED_TABLE))
+        ) {
             self.driver.abort();
             self.is_busy.store(true, Ordering::Relaxed);
         }

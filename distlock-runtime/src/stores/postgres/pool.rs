@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::batch::Batches;
 use super::connection::Connection;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
@@ -26,6 +27,7 @@ pub(super) struct Pool {
     /// While the pool may not grow, it has more slots than connections. This keeps their holders in FIFO order.
     pub(super) turn: tokio::sync::Mutex<()>,
     pub(super) returned: Notify,
+    pub(super) batches: Batches,
     /// Until when the pool doesn't grow, in nanoseconds.
     backoff: AtomicU64,
     owes_one: AtomicBool,
@@ -59,6 +61,7 @@ impl Pool {
             established: Gauge::default(),
             turn: tokio::sync::Mutex::default(),
             returned: Notify::new(),
+            batches: Batches::default(),
             backoff: 0.into(),
             owes_one: false.into(),
             idle: Mutex::default(),

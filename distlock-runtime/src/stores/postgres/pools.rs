@@ -213,7 +213,7 @@ impl Pools {
         others.max_by_key(|pool| pool.connections.get())
     }
 
-    fn pool(&self) -> Result<Arc<Pool>, StoreError> {
+    pub(super) fn pool(&self) -> Result<Arc<Pool>, StoreError> {
         let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
         let runtime = Handle::try_current().map_err(none)?;
         let known = |pools: &[OfRuntime]| {

@@ -1,5 +1,7 @@
 //! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql` explains the ending `.revoked`.
 
+use std::sync::Arc;
+
 use tokio_postgres::types::Type;
 
 pub(super) const TEXT: Type = Type::TEXT;
@@ -10,19 +12,21 @@ const FLAG: Type = Type::BOOL;
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 9;
+pub(super) const COUNT: usize = 14;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
     pub(super) number: Option<usize>,
     pub(super) text: String,
     pub(super) types: &'static [Type],
+    /// The same for the members of a batch. It returns one row for each, with its `ordinality`.
+    pub(super) batched: Option<Arc<Query>>,
 }
 
 impl Query {
     pub(super) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
         let code: Vec<_> = sql.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect();
-        Query { number: None, text: in_schema(&code.join(" "), schema), types }
+        Query { number: None, text: in_schema(&code.join(" "), schema), types, batched: None }
     }
 }
 
@@ -41,6 +45,8 @@ pub(super) struct Queries {
     pub(super) renew: Query,
     pub(super) renew_saving: Query,
     pub(super) release: Query,
+    /// The same with a result. It has batches of its own, since only these wait for the disk.
+    pub(super) release_saving: Query,
     pub(super) release_several: Query,
     pub(super) fence: Query,
     pub(super) result: Query,
@@ -56,29 +62,24 @@ impl Queries {
     pub(super) fn new(schema: &str) -> Queries {
         let mut numbers = 0..COUNT;
         let mut query = |sql: &str, types| Query { number: numbers.next(), ..Query::new(sql, schema, types) };
+        let release_several = format!(
+            "SELECT index FROM (SELECT l.index, {} held \
+             FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
+            release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
+        );
+        let [acquire, ask, release, release_saving] = batched(&mut query);
         Queries {
-            acquire: query(
-                "SELECT * FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-            ),
-            ask: query("SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)", ASK),
+            acquire,
+            ask,
+            release,
+            release_saving,
             renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
                 "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                  ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
                 &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG],
             ),
-            release: query(
-                "SELECT CASE WHEN public.distlock_release($1, $2, $3, $4, $5) THEN true \
-                 ELSE public.distlock_release($1, $2 || '.revoked', $3, $4, false) END",
-                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-            ),
-            release_several: query(
-                "SELECT index FROM (SELECT l.index, CASE WHEN public.distlock_release(l.key, l.token, NULL, NULL, l.in_doubt) THEN true \
-                 ELSE public.distlock_release(l.key, l.token || '.revoked', NULL, NULL, false) END held \
-                 FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
-                &[TEXTS, TEXTS, Type::BOOL_ARRAY],
-            ),
+            release_several: query(&release_several, &[TEXTS, TEXTS, Type::BOOL_ARRAY]),
             fence: query(
                 "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \
                  WHERE key = $1 AND token IN ($2, $2 || '.revoked') AND expires > clock_timestamp() RETURNING fence",
@@ -98,15 +99,50 @@ impl Queries {
     }
 }
 
+/// The queries that have group commit.
+fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 4] {
+    let mut with_batch = |sql: &str, types, batched: &str, columns: &str| {
+        let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
+        let batched = query(&batched.replace("<members>", &format!("\n{members}")), &[TEXT]);
+        Query { batched: Some(Arc::new(batched)), ..query(sql, types) }
+    };
+    let acquire = with_batch(
+        "SELECT * FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
+        &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+        include_str!("sql/batch_acquire.sql"),
+        "key text, token text, owner text, ttl bigint, idempotent boolean",
+    );
+    let ask = with_batch(
+        "SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
+        ASK,
+        include_str!("sql/batch_ask.sql"),
+        "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint",
+    );
+    let [release, release_saving] = [(); 2].map(|()| {
+        with_batch(
+            &format!("SELECT {}", release("$1", "$2", "$3, $4", "$5")),
+            &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+            &format!("SELECT {}, ordinality FROM (<members>) m", release("key", "token", "result, keep", "in_doubt")),
+            "key text, token text, result text, keep bigint, in_doubt boolean",
+        )
+    });
+    [acquire, ask, release, release_saving]
+}
+
+/// Releases a lock, revoked or not. `result` also says for how long to keep that.
+fn release(key: &str, token: &str, result: &str, in_doubt: &str) -> String {
+    format!(
+        "CASE WHEN public.distlock_release({key}, {token}, {result}, {in_doubt}) THEN true \
+         ELSE public.distlock_release({key}, {token} || '.revoked', {result}, false) END"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::{COUNT, Queries};
 
     #[test]
     fn a_connection_has_a_place_for_each_prepared_query() {
-        let Queries { acquire, ask, renew, renew_saving, release, release_several, fence, result, forget, .. } =
-            Queries::new("public");
-        let all = [acquire, ask, renew, renew_saving, release, release_several, fence, result, forget];
-        assert!(all.iter().map(|query| query.number).eq((0..COUNT).map(Some)));
+        assert_eq!(Queries::new("public").forget.number, Some(COUNT - 1));
     }
 }

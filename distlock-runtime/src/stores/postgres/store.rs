@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join4;
+use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
 use super::answers::{Answered, column};
+use super::batch::MOST_MEMBERS;
 use super::checks::Checks;
 use super::diagnose::diagnose;
 use super::migrate::migrate;
@@ -37,7 +39,7 @@ const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 /// Keeps locks in PostgreSQL.
 pub(super) struct PostgresStore {
-    pools: Pools,
+    pools: Arc<Pools>,
     queries: Queries,
     schema: Arc<str>,
     waiters: Waiters,
@@ -51,7 +53,7 @@ impl PostgresStore {
     pub(super) fn new(target: Target, schema: &str, pool_size: usize, checks: Checks) -> PostgresStore {
         let waiters = Waiters::default();
         PostgresStore {
-            pools: Pools::new(target, pool_size, waiters.wakeups.clone()),
+            pools: Arc::new(Pools::new(target, pool_size, waiters.wakeups.clone())),
             queries: Queries::new(schema),
             schema: schema.into(),
             waiters,
@@ -78,14 +80,15 @@ impl PostgresStore {
         locks: &[Lock<'_>],
         query: &Query,
         values: &[&(dyn ToSql + Sync)],
+        member: impl Fn() -> Value,
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         let mut request = Request { in_doubt: &self.in_doubt, locks };
-        let mut rows = self.query_once(query, values, time).await;
+        let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Whatever comes of the second request, the first one may arrive later.
             request.is_in_doubt();
-            rows = self.query_once(query, values, time).await.map_err(StoreError::after_unanswered);
+            rows = self.pools.query_once(query, values, &member, time).await.map_err(StoreError::after_unanswered);
         }
         if !rows.as_ref().is_err_and(StoreError::is_unanswered) {
             request.locks = &[];
@@ -93,22 +96,14 @@ impl PostgresStore {
         rows
     }
 
-    async fn query_once(
-        &self,
-        query: &Query,
-        values: &[&(dyn ToSql + Sync)],
-        time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
-        self.pools.get(Purpose::Other).await?.ask(query, values, time).await
-    }
-
     async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
         if let [lock] = locks
             && !lock.mode.is_shared()
         {
-            let values: [&(dyn ToSql + Sync); 5] =
-                [&lock.key, &lock.token, &lock.owner, &millis(lock.ttl), &lock.idempotent];
-            let rows = self.query_for(locks, &self.queries.acquire, &values, lock.timeout).await?;
+            let (Lock { key, token, owner, idempotent, .. }, ttl) = (*lock, millis(lock.ttl));
+            let values: [&(dyn ToSql + Sync); 5] = [&key, &token, &owner, &ttl, &idempotent];
+            let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
+            let rows = self.query_for(locks, &self.queries.acquire, &values, member, lock.timeout).await?;
             let row = Answered(rows.first());
             if let Some(result) = row.get("result")? {
                 return Ok(Reply::Done(result));
@@ -131,19 +126,18 @@ impl PostgresStore {
         let tokens: Vec<&str> = locks.iter().map(|lock| lock.token).collect();
         let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
         let patience = if waits { patience(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
-        let values: [&(dyn ToSql + Sync); 8] = [
-            &keys,
-            &tokens,
-            &owner::stored(lock),
-            &mode_code(lock.mode),
-            &millis(lock.ttl),
-            &idempotent,
-            &waits,
-            &millis(patience),
-        ];
+        let (owner, mode, ttl, patience) =
+            (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl), millis(patience));
+        let values: [&(dyn ToSql + Sync); 8] = [&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
+        let member = || {
+            json!({
+                "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
+                "idempotent": idempotent, "waits": waits, "patience": patience,
+            })
+        };
         let polls = waits && !self.waiters.wakeups.may_come();
         let query = if polls { &self.queries.poll } else { &self.queries.ask };
-        let rows = self.query_for(locks, query, &values, lock.timeout).await?;
+        let rows = self.query_for(locks, query, &values, member, lock.timeout).await?;
         let row = Answered(rows.first());
         if let Some(result) = row.get("result")? {
             return Ok(Reply::Done(result));
@@ -267,8 +261,8 @@ impl Store for PostgresStore {
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        // Each connection has its next request ready.
-        Some(Shard::new(0, 2 * self.pools.size))
+        // One batch is in flight, and the next one is ready.
+        Some(Shard::new(0, 2 * self.pools.size.max(MOST_MEMBERS)))
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {

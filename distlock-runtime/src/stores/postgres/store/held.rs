@@ -5,6 +5,7 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
@@ -80,13 +81,15 @@ impl PostgresStore {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
             let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
-            let rows = self.query_once(&self.queries.release, &values, time).await?;
+            let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
+            let query = if result.is_some() { &self.queries.release_saving } else { &self.queries.release };
+            let rows = self.pools.query_once(query, &values, member, time).await?;
             return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
         }
         let keys: Vec<&str> = locks.iter().map(|(_, lock)| lock.key).collect();
         let tokens: Vec<&str> = locks.iter().map(|(_, lock)| lock.token).collect();
         let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
-        let rows = self.query_once(&self.queries.release_several, &values, time).await?;
+        let rows = self.pools.query_once(&self.queries.release_several, &values, Value::default, time).await?;
         Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
     }
 }

@@ -1,0 +1,104 @@
+//! The requests that wait for a connection together.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio_postgres::Row;
+
+use super::connection::Connection;
+use super::queries::Query;
+use crate::gauge::Gauge;
+use crate::store::StoreError;
+
+pub(super) const MOST_MEMBERS: usize = 128;
+
+/// A member's row, or `None` if its batch was rolled back.
+type Answer = Result<Option<Row>, StoreError>;
+
+/// The batches of one pool.
+#[derive(Default)]
+pub(super) struct Batches {
+    /// The requests in flight that could be members.
+    pub(super) callers: Gauge,
+    /// Members that are blocked take turns, so that together they use one connection.
+    pub(super) blocked: tokio::sync::Mutex<()>,
+    /// The oldest comes first. Each has a task that will take one batch of its query.
+    open: Mutex<Vec<Batch>>,
+}
+
+pub(super) struct Batch {
+    query: Arc<Query>,
+    size: usize,
+    members: Vec<Member>,
+}
+
+struct Member {
+    /// A JSON object.
+    parameters: Arc<str>,
+    timeout: Duration,
+    caller: oneshot::Sender<Answer>,
+}
+
+impl Batches {
+    /// Adds a request to a batch of at most `size` members. If that opens a batch, `start` has to start its task.
+    pub(super) fn join(
+        &self,
+        query: &Arc<Query>,
+        size: usize,
+        parameters: Arc<str>,
+        timeout: Duration,
+        start: impl FnOnce(),
+    ) -> oneshot::Receiver<Answer> {
+        let (caller, answer) = oneshot::channel();
+        let (member, mut open) = (Member { parameters, timeout, caller }, self.open());
+        let latest = open.iter_mut().rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
+        if let Some(batch) = latest.filter(|batch| batch.members.len() < size) {
+            batch.members.push(member);
+        } else {
+            open.push(Batch { query: query.clone(), size, members: vec![member] });
+            drop(open);
+            start();
+        }
+        answer
+    }
+
+    /// Closes the oldest batch of a query, and leaves out the members that were cancelled.
+    pub(super) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
+        let mut open = self.open();
+        let place = open.iter().position(|batch| Arc::ptr_eq(&batch.query, query))?;
+        let mut batch = open.remove(place);
+        drop(open);
+        batch.members.retain(|member| !member.caller.is_closed());
+        Some(batch).filter(|batch| !batch.members.is_empty())
+    }
+
+    fn open(&self) -> MutexGuard<'_, Vec<Batch>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Batch {
+    /// Returns a row for each member, in their order. There are none if the transaction was rolled back.
+    pub(super) async fn send(&self, connection: &Connection) -> Result<Vec<Row>, StoreError> {
+        let objects: Vec<_> = self.members.iter().map(|member| &*member.parameters).collect();
+        let timeout = self.members.iter().map(|member| member.timeout).max().unwrap_or_default();
+        match connection.ask(&self.query, &[&format!("[{}]", objects.join(","))], timeout).await {
+            Ok(mut rows) if rows.len() == objects.len() => {
+                rows.sort_by_cached_key(|row| row.try_get::<_, i64>("ordinality").ok());
+                Ok(rows)
+            }
+            Ok(_) => Err(StoreError::unanswered("the server left out an answer of a batch")),
+            Err(error) if error.is_unanswered() => Err(error),
+            Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    pub(super) fn answer(self, rows: Result<Vec<Row>, StoreError>) {
+        let mut rows = rows.map(Vec::into_iter);
+        for member in self.members {
+            // The caller may have gone.
+            let _ = member.caller.send(rows.as_mut().map(Iterator::next).map_err(|error| error.copy()));
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Group commit. In each test, the calls are ready at once, because one task polls them all.
+
+use std::time::Duration;
+
+use distlock::store::{Acquired, Lock};
+use distlock::{LockError, LockManager, Mode};
+use futures_util::FutureExt;
+use futures_util::future::{join_all, try_join_all};
+use harness::eventually::eventually;
+use harness::postgres::Database;
+
+use super::{client, locks};
+use crate::calls::hold;
+use crate::fixture::LONG;
+
+async fn number(database: &Database, sql: &str) -> usize {
+    database.query(sql).await[0][0].as_ref().unwrap().parse().unwrap()
+}
+
+async fn cycle(locks: &LockManager, key: &str) -> Result<(), LockError> {
+    locks.lock(key).acquire().await?.release().await
+}
+
+async fn others_succeed(locks: &LockManager) {
+    try_join_all((0..50).map(async |key| cycle(locks, &key.to_string()).await)).await.unwrap();
+}
+
+#[tokio::test]
+async fn calls_share_transactions_and_five_connections() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let (_held, _waiter) = (hold(locks.lock("k")).await, tokio::spawn(locks.lock("k").wait(LONG).acquire()));
+    let pay =
+        |id: usize, paid| locks.lock(id.to_string()).idempotent(LONG).run(async move { Ok::<_, LockError>(paid) });
+    try_join_all((0..200).map(|id| pay(id, id))).await.unwrap();
+    assert!(
+        try_join_all((0..200).map(|id| pay(id, 0))).await.unwrap().into_iter().eq(0..200),
+        "each has its own result"
+    );
+    let _readers =
+        try_join_all((0..200).map(|id| locks.lock(format!("r{id}")).mode(Mode::Read).acquire())).await.unwrap();
+    for table in ["locks", "results", "callers"] {
+        let transactions = number(&database, &format!("SELECT count(DISTINCT xmin::text) FROM distlock_{table}")).await;
+        assert!(transactions < 40, "{transactions} transactions wrote the {table}");
+    }
+    let ours = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name LIKE 'distlock%'";
+    assert!((2..=5).contains(&number(&database, ours).await));
+}
+
+#[tokio::test]
+async fn a_key_has_one_winner() {
+    let database = Database::create().await;
+    let (locks, tokens) = (locks(&database.url()).await, (0..40).map(|token| token.to_string()).collect::<Vec<_>>());
+    let store = locks.store();
+    let acquire = async |(index, token): (usize, &String)| {
+        let mut lock = Lock::new(if index == 0 { "first" } else { "k" }, token, LONG);
+        lock.timeout = LONG;
+        matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
+    };
+    assert_eq!(join_all(tokens.iter().enumerate().map(acquire)).await.into_iter().filter(|won| *won).count(), 2);
+}
+
+#[tokio::test]
+async fn more_blocked_members_than_connections_stop_no_others() {
+    let database = Database::create().await;
+    let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
+    let blocked = || try_join_all(["a", "b", "c", "d", "e", "f"].map(|key| cycle(&locks, key)));
+    blocked().await.unwrap();
+    operator.batch_execute("BEGIN; UPDATE distlock_locks SET owner = ''").await.unwrap();
+    let others = async {
+        others_succeed(&locks).await;
+        operator.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(blocked(), others).0.unwrap();
+}
+
+#[tokio::test]
+async fn a_failing_member_fails_alone() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    database.run("ALTER TABLE distlock_locks ADD CONSTRAINT no_bad_key CHECK (key <> 'bad')").await;
+    let (first, bad, ()) = tokio::join!(biased; cycle(&locks, "first"), cycle(&locks, "bad"), others_succeed(&locks));
+    assert!(first.is_ok() && bad.as_ref().is_err_and(|error| error.to_string().contains("no_bad_key")), "{bad:?}");
+}
+
+#[tokio::test]
+async fn cancelled_members_leave_nothing_behind() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let mut cancelled =
+        join_all((0..9).map(|key| locks.lock(format!("c{key}")).ttl(10 * LONG).acquire())).boxed_local();
+    assert!((&mut cancelled).now_or_never().is_none());
+    tokio::join!(biased; others_succeed(&locks), async { drop(cancelled) });
+    eventually("no lock to be held", async || locks.list("").into_vec().await.unwrap().is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_grant_beside_a_refusal_waits_for_the_disk() {
+    let database = Database::create().await;
+    let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
+    database
+        .run(
+            "CREATE FUNCTION is_durable() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+                 INSERT INTO commits VALUES (current_setting('synchronous_commit')); RETURN NULL; END $$; \
+             CREATE TABLE commits (synchronous text); \
+             CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON distlock_callers DEFERRABLE INITIALLY DEFERRED \
+                 FOR EACH ROW WHEN (NEW.state = 'holds') EXECUTE FUNCTION is_durable()",
+        )
+        .await;
+    let _writer = hold(other.lock("c").ttl(Duration::from_secs(600))).await;
+    let guards = join_all(["a", "b", "c"].map(|key| locks.lock(key).mode(Mode::Read).acquire())).await;
+    assert_eq!(guards.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, false]);
+    assert_eq!(number(&database, "SELECT count(*) FROM commits WHERE synchronous = 'on'").await, 2);
+}
