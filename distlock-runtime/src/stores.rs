@@ -12,7 +12,7 @@ pub(crate) mod zookeeper;
 pub(crate) mod kubernetes;
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
 pub(crate) mod coordination;
-#[cfg(any(feature = "postgres", feature = "etcd", feature = "kubernetes"))]
+#[cfg(feature = "tls")]
 mod tls;
 mod certificates;
 mod credentials;

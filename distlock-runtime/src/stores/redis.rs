@@ -23,6 +23,7 @@ use self::topology::store::RedisStore;
 use self::transport::checks::Checks;
 pub use self::transport::checks::ServerCheck;
 use self::transport::connector::{Setup, Target};
+use self::transport::tls::Tls;
 pub(crate) use self::urls::SCHEMES;
 use self::urls::redlock as several;
 use crate::LockError;
@@ -71,9 +72,13 @@ pub(crate) fn open(source: &Source, settings: &Settings) -> Result<Arc<dyn Store
         Source::Client(client) => {
             settings.certificates.none_for("a client of the `redis` crate has its own")?;
             let client = Certificates::default().client(client.get_connection_info().clone())?;
-            Ok(settings.over_one(Target::Server(Arc::new(client))))
+            Ok(over_one(Target::Server(Arc::new(client)), Setup { tls: None, ..settings.setup() }))
         }
     }
+}
+
+fn over_one(target: Target, setup: Setup) -> Arc<dyn Store> {
+    Arc::new(RedisStore::new(Server::new(target, &setup), setup.identity))
 }
 
 impl Settings {
@@ -81,6 +86,8 @@ impl Settings {
         Setup {
             prefix: self.prefix.clone(),
             connect_timeout: self.connect_timeout,
+            tls: Some(Arc::new(Tls::new(&self.certificates))),
+            has_batches: true,
             credentials: self.credentials.clone(),
             replica_acks: self.replica_acks,
             checks: Checks::new(self.skipped_checks.clone()),
@@ -98,20 +105,16 @@ impl Settings {
                 let identity = access.setup.identity.clone();
                 Ok(Arc::new(RedisStore::new(Cluster::new(access), identity)))
             }
-            None => Ok(self.over_one(urls::target(url, &self.certificates)?)),
+            None => Ok(over_one(urls::target(url, &self.certificates)?, self.setup())),
         }
-    }
-
-    fn over_one(&self, target: Target) -> Arc<dyn Store> {
-        let setup = self.setup();
-        Arc::new(RedisStore::new(Server::new(target, &setup), setup.identity))
     }
 
     fn over_several(&self, urls: &[String]) -> Result<Arc<dyn Store>, LockError> {
         if self.replica_acks > 0 {
             return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));
         }
-        let setup = self.setup();
+        // A request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
+        let setup = Setup { has_batches: false, ..self.setup() };
         let targets = several::targets(urls, &self.certificates)?;
         let servers = targets.into_iter().map(|target| Server::new(target, &setup)).collect();
         Ok(Arc::new(Redlock::new(servers, setup.identity)))

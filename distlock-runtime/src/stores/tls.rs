@@ -25,7 +25,7 @@ pub(super) enum Trust {
     AuthorityAndName,
 }
 
-/// `protocol` is offered by ALPN.
+/// `protocol` is offered by ALPN, unless it is empty.
 pub(super) fn config(trust: Trust, certificates: &Certificates, protocol: &[u8]) -> Result<ClientConfig, LockError> {
     // Without a provider, rustls panics. An error means that the application has installed one, and that one stays.
     #[allow(deprecated, reason = "newer versions of rustls prefer another provider")]
@@ -57,7 +57,7 @@ pub(super) fn config(trust: Trust, certificates: &Certificates, protocol: &[u8])
             builder.with_client_auth_cert(chain, key).map_err(unusable)?
         }
     };
-    config.alpn_protocols = vec![protocol.to_vec()];
+    config.alpn_protocols = (!protocol.is_empty()).then(|| protocol.to_vec()).into_iter().collect();
     Ok(config)
 }
 

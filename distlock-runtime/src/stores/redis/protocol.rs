@@ -1,5 +1,6 @@
 //! What is sent and what comes back, without I/O.
 
+pub(super) mod batches;
 pub(super) mod capabilities;
 pub(super) mod errors;
 pub(super) mod scripts;

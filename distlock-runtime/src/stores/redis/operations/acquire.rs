@@ -101,7 +101,11 @@ impl Connection {
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
         let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
         let names = self.names(locks);
-        let command = |eval: Eval<'_>| acquire_all(eval, &names, first, locks, &self.endpoint.identity);
+        let has_result = locks.iter().any(|lock| lock.idempotent);
+        let command = |eval: Eval<'_>| {
+            let command = acquire_all(eval, &names, first, locks, &self.endpoint.identity);
+            if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
+        };
         let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
         self.reply(&answer, first.fenced)
     }
@@ -110,6 +114,7 @@ impl Connection {
     fn reply(&self, answer: &Answer, fenced: bool) -> Result<Reply, StoreError> {
         let parts = if let Answer::Array(parts) = answer { parts.as_slice() } else { &[] };
         match parts {
+            [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
             [Answer::Int(1), token, Answer::Int(others)] => {
                 let fencing_token = if fenced { Some(self.fencing_token(token)?) } else { None };
                 Ok(Reply::Granted(Grant { fencing_token, contended: *others > 0 }))

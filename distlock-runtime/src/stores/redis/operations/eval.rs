@@ -1,5 +1,6 @@
 //! Runs scripts over a connection.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -7,15 +8,19 @@ use redis::{RedisError, Value};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
+use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
 use crate::stores::redis::protocol::scripts::{self, Eval, RAISE, RELEASE, Script, Source};
 use crate::stores::redis::protocol::value::Name;
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
+type Answers = Result<Vec<Result<Value, RedisError>>, RedisError>;
+
 impl Connection {
     /// Releases a lock behind all that was sent over this connection before.
     pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+        self.link.close_batches();
         match &self.endpoint.primary {
             // Whatever is left there is lost.
             Some(primary) if primary.has_moved() => {
@@ -41,7 +46,7 @@ impl Connection {
     }
 
     /// Runs a script that answers with a number. If the name holds something that is no lock, the answer is 0.
-    pub(crate) async fn run(&self, script: &Script, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64, StoreError> {
         match self.ask(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
             answer => self.number(&answer?),
@@ -64,14 +69,14 @@ impl Connection {
             let command = |(name, lock): (&Name<'_>, _)| {
                 let script = script(lock);
                 let eval = if by_hash { script.source.by_hash() } else { script.source.by_text() };
-                script.command(eval, name, lock, &self.endpoint.identity)
+                self.in_batch(script.command(eval, name, lock, &self.endpoint.identity), &script.source, lock, false)
             };
             names.iter().zip(locks).map(command).collect::<Vec<_>>()
         };
         let mut answers = self.send_all(&commands(true), left()).await;
         if answers.as_ref().is_ok_and(|answers| answers.iter().any(|answer| answer.as_ref().is_err_and(is_noscript))) {
-            // All scripts are sent again, since none of them does harm if it runs twice.
-            answers = self.send_all(&commands(false), left()).await;
+            // A batch may have answered for some, and a second release would find nothing.
+            answers = self.repeat_by_text(answers, commands(false), left()).await;
         }
         match answers {
             Ok(answers) => {
@@ -79,6 +84,19 @@ impl Connection {
             }
             Err(error) => locks.iter().map(|_| Err(self.explain(error.clone()))).collect(),
         }
+    }
+
+    /// Sends those commands again whose script the server didn't know.
+    async fn repeat_by_text(&self, answers: Answers, commands: Vec<Command>, timeout: Duration) -> Answers {
+        let (mut answers, is_missing) = (answers?, |answer: &Result<_, _>| answer.as_ref().is_err_and(is_noscript));
+        let missing: Vec<_> =
+            commands.into_iter().zip(&answers).filter(|(_, answer)| is_missing(answer)).map(|pair| pair.0).collect();
+        for (answer, again) in
+            answers.iter_mut().filter(|answer| is_missing(answer)).zip(self.send_all(&missing, timeout).await?)
+        {
+            *answer = again;
+        }
+        Ok(answers)
     }
 
     /// The number that a script has answered. If the name holds something that is no lock, this is 0.
@@ -105,9 +123,11 @@ impl Connection {
         self.send(&command, lock.timeout).await.map_err(|error| self.explain(error))
     }
 
-    pub(crate) async fn ask(&self, script: &Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
+    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
         let name = self.endpoint.name(lock.key);
-        let command = |eval: Eval<'_>| script.command(eval, &name, lock, &self.endpoint.identity);
+        let command = |eval: Eval<'_>| {
+            self.in_batch(script.command(eval, &name, lock, &self.endpoint.identity), &script.source, lock, true)
+        };
         self.call(&script.source, command, lock.timeout).await
     }
 
@@ -126,6 +146,19 @@ impl Connection {
             answer = self.send(&command(script.by_text()), left).await;
         }
         answer.map_err(|error| self.explain_script(error, script))
+    }
+
+    /// Lets the command of a script join a batch. That has keys of several slots.
+    pub(crate) fn in_batch(
+        &self,
+        mut command: Command,
+        script: &'static Source,
+        lock: &Lock<'_>,
+        is_only: bool,
+    ) -> Command {
+        let has_all_keys = self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed);
+        command.batch = batches::of(script, lock, is_only).filter(|_| has_all_keys && self.endpoint.has_batches);
+        command
     }
 
     pub(crate) fn explain_script(&self, error: RedisError, script: &Source) -> StoreError {

@@ -19,7 +19,7 @@ type Callers = Vec<(String, Vec<u8>, i64)>;
 
 impl Connection {
     /// Runs `STATUS` or `REVOKE`.
-    pub(crate) async fn inspect(&self, script: &Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
         let answer = self.ask(script, lock).await?;
         let (holders, waiters, result): (Callers, Callers, i64) =
             from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;

@@ -12,6 +12,8 @@ pub(crate) struct Capabilities {
     deletes: Deletes,
     /// A Valkey may run without its module for Lua.
     pub(crate) has_scripts: bool,
+    /// Whether it says that it has all keys. A proxy may send a whole script to the shard of its first key.
+    pub(crate) is_standalone: bool,
 }
 
 /// How a server deletes a key that has a certain value.
@@ -25,7 +27,8 @@ enum Deletes {
 }
 
 impl Capabilities {
-    pub(crate) const OF_ANY_SERVER: Capabilities = Capabilities { deletes: Deletes::ByScript, has_scripts: true };
+    pub(crate) const OF_ANY_SERVER: Capabilities =
+        Capabilities { deletes: Deletes::ByScript, has_scripts: true, is_standalone: false };
 
     pub(crate) fn of(hello: &Answer) -> Capabilities {
         let is_valkey = text(hello, "server").is_some_and(|server| server == "valkey");
@@ -41,7 +44,8 @@ impl Capabilities {
             }
             _ => true,
         };
-        Capabilities { deletes, has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua() }
+        let is_standalone = text(hello, "mode").is_some_and(|mode| mode == "standalone");
+        Capabilities { deletes, has_scripts: !is_valkey || !is_at_least((9, 1)) || has_lua(), is_standalone }
     }
 
     pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {

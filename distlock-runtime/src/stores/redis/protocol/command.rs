@@ -10,12 +10,44 @@ pub(crate) struct Command {
     arguments: usize,
     /// The arguments in the protocol's form: each one follows its length.
     text: Vec<u8>,
+    /// Set for a script that may be sent in a batch.
+    pub(crate) batch: Option<&'static BatchScript>,
+}
+
+/// A script that does the work of another one for each member of a batch.
+pub(crate) struct BatchScript {
+    pub(crate) text: String,
+    pub(crate) hash: String,
+    pub(crate) is_release: bool,
+    /// Whether it gets the key at this place of a member's command.
+    pub(crate) has_key: fn(usize) -> bool,
+    /// Whether the argument at this place may differ between members.
+    pub(crate) is_own: fn(usize) -> bool,
+}
+
+/// Consecutive arguments of a command, each with its length.
+#[derive(Clone)]
+pub(crate) struct Arguments<'a>(&'a [u8]);
+
+impl<'a> Iterator for Arguments<'a> {
+    type Item = &'a [u8];
+
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let line = self.0.split_inclusive(|byte| *byte == b'\n').next()?;
+        let (first, rest) = self.0.split_at_checked(line.len() + decimal(line) + 2)?;
+        self.0 = rest;
+        Some(first)
+    }
+}
+
+fn decimal(text: &[u8]) -> usize {
+    text.iter().filter(|byte| byte.is_ascii_digit()).fold(0, |number, digit| number * 10 + usize::from(digit - b'0'))
 }
 
 impl Command {
     pub(crate) fn new(name: &str) -> Command {
         // A command for one lock usually fits in.
-        Command { arguments: 0, text: Vec::with_capacity(320) }.arg(name)
+        Command { arguments: 0, text: Vec::with_capacity(320), batch: None }.arg(name)
     }
 
     pub(crate) fn arg(self, text: &str) -> Command {
@@ -35,6 +67,26 @@ impl Command {
         }
         self.text.extend_from_slice(b"\r\n");
         self
+    }
+
+    /// Adds one of the [`Arguments`] of another command.
+    pub(crate) fn copied(mut self, argument: &[u8]) -> Command {
+        self.arguments += 1;
+        self.text.extend_from_slice(argument);
+        self
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.text.len()
+    }
+
+    /// The keys and the other arguments of a command that runs a script.
+    pub(crate) fn of_script(&self) -> [Arguments<'_>; 2] {
+        let mut others = Arguments(&self.text);
+        let count = others.nth(2).and_then(|count| count.split(|byte| *byte == b'\n').nth(1)).map_or(0, decimal);
+        let all = others.0;
+        others.by_ref().take(count).for_each(drop);
+        [Arguments(all.get(..all.len() - others.0.len()).unwrap_or_default()), others]
     }
 
     /// Appends what the server has to read.

@@ -155,6 +155,10 @@ impl Source {
         })
     }
 
+    pub(super) fn text(&self) -> &str {
+        &self.whole().0
+    }
+
     /// Runs the script by its hash. If the server doesn't know the script, it answers `NOSCRIPT`.
     pub(crate) fn by_hash(&self) -> Eval<'_> {
         Eval { command: "EVALSHA", script: self.whole().1.get_hash() }

@@ -35,6 +35,7 @@ pub(crate) struct Endpoint {
     pub(crate) primary: Option<Primary>,
     /// Whether the server is a node of a cluster.
     pub(crate) in_cluster: bool,
+    pub(crate) has_batches: bool,
 }
 
 impl Endpoint {

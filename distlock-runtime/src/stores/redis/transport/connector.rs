@@ -16,6 +16,7 @@ use super::client::with_login;
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
+use super::tls::Tls;
 use crate::store::{Finding, StoreError};
 use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
 use crate::stores::redis::protocol::identity::Identity;
@@ -38,7 +39,10 @@ pub(crate) enum Target {
 pub(crate) struct Setup {
     pub(crate) prefix: String,
     pub(crate) connect_timeout: Duration,
+    /// `None` for a client of the application, which doesn't tell its certificates.
+    pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) credentials: CredentialsProvider,
+    pub(crate) has_batches: bool,
     /// How many replicas must confirm a lock.
     pub(crate) replica_acks: u32,
     /// It is shared, so that nothing is logged twice.
@@ -52,6 +56,7 @@ pub(crate) struct Connector {
     target: Target,
     endpoint: Arc<Endpoint>,
     connect_timeout: Duration,
+    tls: Option<Arc<Tls>>,
     credentials: CredentialsProvider,
     /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     checks: Option<Arc<Checks>>,
@@ -67,11 +72,13 @@ impl Connector {
         };
         let (prefix, identity) = (setup.prefix.clone(), setup.identity.clone());
         let in_cluster = matches!(target, Target::Node(_));
-        let endpoint = Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster });
+        let endpoint =
+            Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster, has_batches: setup.has_batches });
         Connector {
             target,
             endpoint,
             connect_timeout: setup.connect_timeout,
+            tls: setup.tls.clone(),
             credentials: setup.credentials.clone(),
             checks: Some(setup.checks.clone()),
         }
@@ -204,9 +211,16 @@ impl Connector {
     }
 
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
-        let Endpoint { prefix, identity, .. } = &*self.endpoint;
+        let Endpoint { prefix, identity, has_batches, .. } = &*self.endpoint;
         let (prefix, identity, address) = (prefix.clone(), identity.clone(), primary.describe());
-        Arc::new(Endpoint { address, prefix, identity, primary: Some(primary), in_cluster: false })
+        Arc::new(Endpoint {
+            address,
+            prefix,
+            identity,
+            primary: Some(primary),
+            in_cluster: false,
+            has_batches: *has_batches,
+        })
     }
 
     /// A little before the deadline, so that sentinels can say what was wrong. At the deadline, the error would only say that time is up.
@@ -222,7 +236,7 @@ impl Connector {
     async fn open(&self, deadline: Instant, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => {
-                (open(client, login).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
+                (open(client, self.tls.as_deref(), login).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
             }
             Target::Service(service) => {
                 let found = service.find(self.before(deadline), login).await?;

@@ -17,6 +17,7 @@ use tokio::net::{TcpStream, lookup_host};
 use super::client::with_login;
 use super::login::log_in;
 use super::socket::Socket;
+use super::tls::Tls;
 use crate::stores::Credentials;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
@@ -34,15 +35,15 @@ pub(crate) struct Link {
 #[derive(Clone)]
 enum Transport {
     Socket(Socket),
-    /// Only the `redis` crate knows the certificates of its clients.
+    /// For TLS whose certificates only the `redis` crate knows: those of the application's client, or the roots that are compiled in.
     Tls(MultiplexedConnection),
 }
 
 /// Opens a connection. The caller sets the time limit.
-pub(crate) async fn open(client: &Client, login: Option<&Credentials>) -> Result<Link, RedisError> {
+pub(crate) async fn open(client: &Client, tls: Option<&Tls>, login: Option<&Credentials>) -> Result<Link, RedisError> {
     let client = &with_login(client, login)?;
     let broken = Arc::new(AtomicBool::new(false));
-    let transport = connect(client, &broken).await.map_err(|error| with_hint_at_start(error, client))?;
+    let transport = connect(client, tls, &broken).await.map_err(|error| with_hint_at_start(error, client))?;
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };
     // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it: a proxy may close the connection instead.
     if client.get_connection_info().redis_settings().protocol().supports_resp3()
@@ -53,9 +54,17 @@ pub(crate) async fn open(client: &Client, login: Option<&Credentials>) -> Result
     Ok(link)
 }
 
-async fn connect(client: &Client, broken: &Arc<AtomicBool>) -> Result<Transport, RedisError> {
+#[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+async fn connect(client: &Client, tls: Option<&Tls>, broken: &Arc<AtomicBool>) -> Result<Transport, RedisError> {
     let info = client.get_connection_info();
     let settings = info.redis_settings();
+    #[cfg(feature = "tls")]
+    if let (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) = (info.addr(), tls)
+        && let Some(stream) = tls.connect(host, connect_tcp(host, *port, info.tcp_settings()).await?).await?
+    {
+        let (reader, writer) = tokio::io::split(log_in(stream, settings).await?);
+        return Ok(Transport::Socket(Socket::new(reader, writer, broken.clone())));
+    }
     match info.addr() {
         ConnectionAddr::Tcp(host, port) => {
             let stream = connect_tcp(host, *port, info.tcp_settings()).await?;
@@ -106,6 +115,12 @@ fn end_watcher(broken: &Arc<AtomicBool>) -> impl Fn(PushInfo) -> Result<(), redi
 }
 
 impl Link {
+    pub(crate) fn close_batches(&self) {
+        if let Transport::Socket(socket) = &self.transport {
+            socket.close_batches();
+        }
+    }
+
     pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
         let answer = match &self.transport {
             Transport::Socket(socket) => socket.send(command, timeout).await,

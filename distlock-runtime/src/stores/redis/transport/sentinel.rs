@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::election::{Failure, Predecessor, PrimaryElection, Vote};
 use super::link::{Link, open};
+use super::tls::Tls;
 use crate::clock::Time;
 use crate::stores::Credentials;
 use crate::stores::redis::protocol::address::Address;
@@ -32,6 +33,7 @@ pub(crate) struct Service {
     names: Vec<String>,
     /// The settings of connections to the primary.
     primary: ConnectionInfo,
+    tls: Tls,
     known: latest::Sender<Option<Known>>,
     /// When sentinels were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -65,10 +67,10 @@ enum Answer {
 
 impl Service {
     /// The address in `primary` doesn't matter.
-    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo) -> Service {
+    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, tls: Tls) -> Service {
         let names = sentinels.iter().map(|sentinel| sentinel.get_connection_info().addr().to_string()).collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
-        Service { name, sentinels, names, primary, known, asked }
+        Service { name, sentinels, names, primary, tls, known, asked }
     }
 
     /// Stands in messages while no address of a primary is known.
@@ -128,7 +130,7 @@ impl Service {
     /// Connects to a server, and checks that it calls itself a primary.
     async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, Failure> {
         let text = address.to_string();
-        let link = async { open(&address.client(&self.primary)?, login).await };
+        let link = async { open(&address.client(&self.primary)?, Some(&self.tls), login).await };
         let link = link.await.map_err(|error| ask::failure(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)

@@ -3,10 +3,10 @@
 //! The `redis` crate has such connections, too. But there each command goes through a task that writes it, and most of the time of a locked
 //! call went into that. Here the callers write to the socket themselves.
 
+mod queue;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::task::JoinSet;
 
+use self::queue::Queue;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 
@@ -46,10 +47,7 @@ struct Shared {
 }
 
 struct State {
-    /// Commands that aren't written yet.
-    unsent: Vec<u8>,
-    /// The callers without an answer, in the order of their commands.
-    callers: VecDeque<Caller>,
+    queue: Queue,
     /// Nothing while somebody writes, and after the end of the connection.
     writer: Option<Writer>,
     /// Whether the socket took no more, or the caller has used up its time on Tokio's runtime. Then only the reader writes, because it can wait
@@ -61,9 +59,6 @@ struct State {
     reader_writes: bool,
     has_ended: bool,
 }
-
-/// Gets the answer to a command. If it's dropped, the caller gets an error.
-type Caller = oneshot::Sender<Value>;
 
 struct Writer {
     stream: Box<dyn AsyncWrite + Send + Unpin>,
@@ -79,8 +74,7 @@ impl Socket {
         broken: Arc<AtomicBool>,
     ) -> Socket {
         let state = State {
-            unsent: Vec::new(),
-            callers: VecDeque::new(),
+            queue: Queue::default(),
             writer: Some(Writer { stream: Box::new(writer), bytes: Vec::new() }),
             is_full: false,
             reader: Waker::noop().clone(),
@@ -104,8 +98,8 @@ impl Socket {
     pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
         let answer = {
             let mut state = self.shared.lock();
-            let answer = state.add(command);
-            self.shared.send(state);
+            let (is_alone, answer) = (state.queue.is_idle(), state.add(command));
+            self.shared.send(state, is_alone);
             answer
         };
         in_time(timeout, answer).await
@@ -115,11 +109,17 @@ impl Socket {
     pub(crate) async fn send_all(&self, commands: &[Command], timeout: Duration) -> Result<Vec<Value>, RedisError> {
         let answers: Vec<_> = {
             let mut state = self.shared.lock();
+            let is_alone = state.queue.is_idle();
             let answers = commands.iter().map(|command| state.add(command)).collect();
-            self.shared.send(state);
+            self.shared.send(state, is_alone);
             answers
         };
         in_time(timeout, try_join_all(answers)).await
+    }
+
+    /// Keeps later commands from overtaking those in an open batch.
+    pub(crate) fn close_batches(&self) {
+        self.shared.lock().queue.close_batches();
     }
 }
 
@@ -138,8 +138,7 @@ impl State {
     fn add(&mut self, command: &Command) -> oneshot::Receiver<Value> {
         let (caller, answer) = oneshot::channel();
         if !self.has_ended {
-            command.write_to(&mut self.unsent);
-            self.callers.push_back(caller);
+            self.queue.add(command, caller);
         }
         answer
     }
@@ -151,9 +150,8 @@ impl Shared {
     }
 
     /// Writes what is unsent, or leaves that to the reader, so that others can add commands before.
-    fn send(&self, mut state: MutexGuard<'_, State>) {
-        let is_alone = state.callers.len() == 1;
-        if !state.is_full && (is_alone || state.unsent.len() >= ENOUGH) {
+    fn send(&self, mut state: MutexGuard<'_, State>, is_alone: bool) {
+        if !state.is_full && (is_alone || state.queue.unsent.len() >= ENOUGH) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
         } else if !std::mem::replace(&mut state.reader_writes, true) {
             let reader = state.reader.clone();
@@ -165,7 +163,8 @@ impl Shared {
     /// Writes what is unsent, unless somebody else is writing. What is added meanwhile is left to the reader, so that no caller writes for long.
     fn write(&self, mut state: MutexGuard<'_, State>, cx: &mut Context<'_>) {
         let Some(mut writer) = state.writer.take() else { return };
-        writer.bytes.append(&mut state.unsent);
+        state.queue.close_batches();
+        writer.bytes.append(&mut state.queue.unsent);
         // Nobody else waits for the mutex while the system sends.
         drop(state);
         let written = writer.write(cx);
@@ -179,7 +178,7 @@ impl Shared {
         }
         state.writer = Some(writer);
         let was_full = std::mem::replace(&mut state.is_full, written.is_pending());
-        let has_more = !state.unsent.is_empty() && !std::mem::replace(&mut state.reader_writes, true);
+        let has_more = state.queue.has_unsent() && !std::mem::replace(&mut state.reader_writes, true);
         if has_more || state.is_full && !was_full {
             let reader = state.reader.clone();
             drop(state);
@@ -192,7 +191,7 @@ impl Shared {
         self.broken.store(true, Ordering::Release);
         let mut state = self.lock();
         state.has_ended = true;
-        let ended = (state.writer.take(), std::mem::take(&mut state.callers));
+        let ended = (state.writer.take(), std::mem::take(&mut state.queue));
         drop(state);
         // Not under the mutex, because that may run code of others.
         drop(ended);
@@ -208,7 +207,8 @@ impl Writer {
             }
             self.bytes.drain(..written);
         }
-        Poll::Ready(Ok(()))
+        // TLS has a buffer of its own.
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 }
 
@@ -264,10 +264,15 @@ impl<S> Reader<S> {
             let answer = parse(answer)?;
             // Nobody has asked for a push.
             if !matches!(answer, Value::Push { .. }) {
-                let caller = self.shared.lock().callers.pop_front();
-                let caller = caller.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
-                // The caller may have gone.
-                let _ = caller.send(answer);
+                let callers = self.shared.lock().queue.next_callers();
+                let failed = callers.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?.answer(answer);
+                if !failed.members.is_empty() {
+                    let mut state = self.shared.lock();
+                    if !state.has_ended {
+                        state.queue.repeat(failed);
+                        self.shared.send(state, false);
+                    }
+                }
             }
         }
         let read = self.received.len() - rest.len();

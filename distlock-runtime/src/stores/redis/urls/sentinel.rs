@@ -8,6 +8,7 @@ use crate::error::invalid;
 use crate::stores::certificates::Certificates;
 use crate::stores::redis::transport::client::settled;
 use crate::stores::redis::transport::sentinel::Service;
+use crate::stores::redis::transport::tls::Tls;
 
 const FORM: &str = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
 
@@ -27,7 +28,7 @@ pub(super) fn service(url: &str, scheme: &str, certificates: &Certificates) -> R
         sentinels.push(certificates.client(info.set_redis_settings(login.settings()))?);
     }
     let primary = certificates.client(primary)?.get_connection_info().clone();
-    Ok(Service::new(name.to_owned(), sentinels, primary))
+    Ok(Service::new(name.to_owned(), sentinels, primary, Tls::new(certificates)))
 }
 
 /// How to log in to the sentinels, as the query says.

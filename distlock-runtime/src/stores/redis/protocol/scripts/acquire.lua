@@ -11,7 +11,7 @@
 -- ARGV[4]  the highest fencing token that our store has seen
 -- ARGV[5]  how many milliseconds our pause before the next try may last, or 0 for the last try
 --
--- Returns  {2, the saved result, 0} if there is one, {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
+-- Returns  {2, the saved result, 0} if there is one, 1 or {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
 --          something that is no lock, 0, 0}
 
 local result = KEYS[4] and redis.call('GET', KEYS[4])
@@ -19,12 +19,12 @@ if result then
   return {2, result, 0}
 end
 
-local value = redis.pcall('GET', KEYS[1])
 -- Nobody has the lock. This comes before all functions, because Redis makes these anew in each run.
-if not value and ARGV[3] == '0' and redis.call('PTTL', KEYS[3]) < 0 then
-  redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
-  return {1, '', 0}
+if ARGV[3] == '0' and redis.call('PTTL', KEYS[3]) < 0 and redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then
+  return 1
 end
+
+local value = redis.pcall('GET', KEYS[1])
 
 -- include fence
 -- include attempts

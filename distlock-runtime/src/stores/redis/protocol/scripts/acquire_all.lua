@@ -13,7 +13,7 @@
 -- ARGV[6]        1 if the last key is a result, else 0
 -- ARGV[7..n+6]   our values: token and owner
 --
--- Returns  {2, the saved result, 0} if there is one, {1, the fencing token or '', 0} if the locks are ours now, else {0, who is in the way or '' if that is nobody, for how many
+-- Returns  {2, the saved result, 0} if there is one, 1 or {1, the fencing token or '', 0} if the locks are ours now, else {0, who is in the way or '' if that is nobody, for how many
 --          milliseconds yet or -1 for something that is no lock, the place of that lock from 0 on, 0}
 
 local result = ARGV[6] == '1' and redis.call('GET', table.remove(KEYS))
@@ -23,17 +23,11 @@ end
 local n, ttl, fenced, kind, pause = #ARGV - 6, tonumber(ARGV[1]), ARGV[2] == '1', ARGV[4], ARGV[5]
 
 -- Exclusive locks that nobody has. This comes before all functions, because Redis makes these anew in each run.
-if #KEYS == n and kind == '' then
-  local taken = false
+if #KEYS == n and kind == '' and redis.pcall('EXISTS', unpack(KEYS)) == 0 then
   for i = 1, n do
-    taken = taken or redis.pcall('GET', KEYS[i])
+    redis.call('SET', KEYS[i], ARGV[i + 6], 'PX', ARGV[1])
   end
-  if not taken then
-    for i = 1, n do
-      redis.call('SET', KEYS[i], ARGV[i + 6], 'PX', ttl)
-    end
-    return {1, '', 0}
-  end
+  return 1
 end
 
 -- include fence

@@ -13,11 +13,27 @@
 --
 -- Returns  1 if the lock was released, also by an earlier request that has saved the same result, 2 if only a place was given up, 0 if nothing was ours
 
--- include value
-
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
 local value, store, kind = ARGV[1], ARGV[2] or '', ARGV[3] or ''
 local result = KEYS[4]
+-- Waiters would have added their sign to this value.
+if kind == '' and store == '' and string.sub(value, -1) == '/' and redis.call('GET', lock) == value then
+  if result then
+    redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
+  end
+  return redis.call('DEL', lock)
+end
+-- The only share of a lock that has no queue ends with its key. Beside a permit, there is a counter.
+if kind ~= '' and redis.call('PTTL', queue) == -2 and redis.pcall('ZCARD', lock) == (kind == 'r' and 1 or 2) then
+  if kind == 'r' and redis.call('ZREM', lock, 'r:' .. value) == 1 then
+    return 1
+  elseif kind ~= 'r' and redis.call('ZSCORE', lock, kind .. ':' .. value) then
+    return redis.call('DEL', lock)
+  end
+end
+
+-- include value
+
 if result then
   if state_of(redis.call('GET', lock), value) then
     redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
@@ -33,11 +49,6 @@ if kind == '' and not queued then
     return redis.call('DEL', lock)
   end
   return 0
-end
--- The only share of a lock ends with its key. Beside a permit, there is a counter.
-if kind ~= '' and not queued and redis.pcall('ZCARD', lock) == (kind == 'r' and 1 or 2)
-  and redis.call('ZSCORE', lock, kind .. ':' .. value) then
-  return redis.call('DEL', lock)
 end
 
 -- Redis makes these functions anew in each run. So the usual cases come first.

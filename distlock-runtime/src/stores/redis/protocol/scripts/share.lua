@@ -9,7 +9,7 @@
 -- ARGV[3]  the kind of share
 -- ARGV[4]  how many milliseconds our pause before the next try may last, or 0 for the last try
 --
--- Returns  {1, '', 0} if the share is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for something that is
+-- Returns  1 if the share is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for something that is
 --          no lock, 0, 0}
 
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
@@ -17,14 +17,16 @@ local value, ttl, kind, pause = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4]
 
 -- Nobody has the lock, and nobody waits for it. This comes before all functions, because Redis makes these anew in each run.
 if redis.call('EXISTS', lock, queue, reservation) == 0 then
-  local time, counter = redis.call('TIME'), {}
-  if kind ~= 'r' then
-    counter = {1e15 + 1, '#' .. string.sub(kind, 2)}
+  -- Redis is slow to convert numbers, so these are texts.
+  local time = redis.call('TIME')
+  local expires = string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000) + ttl)
+  if kind == 'r' then
+    redis.call('ZADD', lock, expires, 'r:' .. value)
+  else
+    redis.call('ZADD', lock, expires, kind .. ':' .. value, '1000000000000001', '#' .. string.sub(kind, 2))
   end
-  local expires = time[1] * 1000 + math.floor(time[2] / 1000) + ttl
-  redis.call('ZADD', lock, expires, kind .. ':' .. value, unpack(counter))
-  if type(redis.pcall('PEXPIRE', lock, ttl)) == 'number' then
-    return {1, '', 0}
+  if type(redis.pcall('PEXPIRE', lock, ARGV[2])) == 'number' then
+    return 1
   end
   -- We have no right to that. The lock must not stay for ever.
   redis.call('DEL', lock)
@@ -48,4 +50,4 @@ if who and not is_held_by(lock, kind, value, now) then
 end
 set_share(lock, kind, value, ttl, now)
 use(reservation, kind)
-return {1, '', 0}
+return 1

@@ -1,0 +1,67 @@
+//! The scripts for group commit. Each does the work of another script for several callers, who are its members.
+//!
+//! Redis takes as long for four arguments as for a command. So a batch has only the keys that it needs, and each common argument once.
+//! Its arguments are the number of keys of a member, the common arguments, and then each member's own. For each member, it returns
+//! what the other script would. Nothing means that the member has to be sent by itself.
+
+use std::sync::LazyLock;
+
+use super::command::BatchScript;
+use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, SHARE, Source};
+use super::value::Value;
+use crate::store::Lock;
+
+type Lazy = LazyLock<BatchScript>;
+
+static ACQUIRING: Lazy = Lazy::new(|| BatchScript {
+    has_key: is_lock_or_result,
+    ..script(include_str!("scripts/batches/acquire.lua"), &ACQUIRE.source)
+});
+static ACQUIRING_ALL: Lazy = Lazy::new(|| BatchScript {
+    is_own: |place| place >= 6,
+    ..script(include_str!("scripts/batches/acquire_all.lua"), &ACQUIRE_ALL)
+});
+static SHARING: Lazy = Lazy::new(|| script(include_str!("scripts/batches/share.lua"), &SHARE.source));
+static RELEASING: Lazy = Lazy::new(|| BatchScript {
+    has_key: is_lock_or_result,
+    is_own: |place| place == 0 || place == 3,
+    ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
+});
+static RELEASING_SHARES: Lazy =
+    Lazy::new(|| script(include_str!("scripts/batches/release_share.lua"), &RELEASE.source));
+
+fn is_lock_or_result(place: usize) -> bool {
+    place == 0 || place == 3
+}
+
+fn script(text: &str, single: &'static Source) -> BatchScript {
+    let text = text.replace("-- include script", single.text());
+    BatchScript {
+        hash: redis::Script::new(&text).get_hash().to_owned(),
+        text,
+        is_release: std::ptr::eq(single, &raw const RELEASE.source),
+        has_key: |_| true,
+        is_own: |place| place == 0,
+    }
+}
+
+/// The batch that a script may join, if it runs for this lock. `is_only` says that the request has no other lock.
+pub(crate) fn of(script: &'static Source, lock: &Lock<'_>, is_only: bool) -> Option<&'static BatchScript> {
+    let is = |other: &Source| std::ptr::eq(script, other);
+    let is_plain = !lock.mode.is_shared() && !lock.fenced;
+    let batch = if is(&RELEASE.source) && lock.mode.is_shared() {
+        Some(&RELEASING_SHARES).filter(|_| lock.save.is_none())
+    } else if is(&RELEASE.source) {
+        // One lock without a result comes here only because others wait.
+        Some(&RELEASING).filter(|_| Value(lock).has_sign() && (lock.save.is_some() || !is_only))
+    } else if is(&ACQUIRE.source) {
+        // A caller that has asked before may have a reservation to use up.
+        Some(&ACQUIRING).filter(|_| is_plain && lock.idempotent && !lock.asked_before)
+    } else if is(&ACQUIRE_ALL) {
+        // With a pause before the next try, the command also has the keys of reservations.
+        Some(&ACQUIRING_ALL).filter(|_| is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()))
+    } else {
+        Some(&SHARING).filter(|_| is(&SHARE.source))
+    };
+    batch.map(LazyLock::force)
+}

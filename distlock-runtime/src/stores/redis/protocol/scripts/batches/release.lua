@@ -1,0 +1,21 @@
+-- `release.lua` for exclusive locks that nobody waits for.
+--
+-- KEYS     for each member its lock and, if it has a result, where that is saved
+-- ARGV[1]  how many keys a member has
+-- ARGV[2]  without results the first member's value, and so on
+-- ARGV[4]  with results, for how many milliseconds to keep them. Each member's value and result follow
+--
+-- Returns  for each member its answer, or nothing if it has to be sent by itself
+
+local call, keys, arguments, step, freed, answers = redis.pcall, KEYS, ARGV, tonumber(ARGV[1]), {}, {}
+local offset = step == 1 and 1 or 4
+for i = 1, #keys, step do
+  local is_done = call('GET', keys[i]) == arguments[offset + i]
+    and (step == 1 or call('SET', keys[i + 1], arguments[offset + i + 1], 'PX', arguments[4]).ok ~= nil)
+  answers[#answers + 1] = is_done and 1
+  freed[#freed + 1] = is_done and keys[i] or nil
+end
+if freed[1] then
+  redis.call('DEL', unpack(freed))
+end
+return answers

@@ -1,0 +1,19 @@
+-- `release.lua` for shares. A release can't be repeated, so no error may end the batch.
+--
+-- KEYS        for each member its lock, queue and reservation
+-- ARGV[2..3]  the name of our store or an empty text, and the kind of share
+-- ARGV[4]     the first member's value, and so on
+--
+-- Returns  for each member its answer, or nothing if it has to be sent by itself
+
+local function whole(KEYS, ARGV)
+-- include script
+end
+
+local all, keys, arguments, answers = KEYS, {}, {'', ARGV[2], ARGV[3]}, {}
+for i = 1, #all / 3 do
+  keys[1], keys[2], keys[3], arguments[1] = all[3 * i - 2], all[3 * i - 1], all[3 * i], ARGV[3 + i]
+  local ok, answer = pcall(whole, keys, arguments)
+  answers[i] = ok and answer
+end
+return answers

@@ -1,0 +1,250 @@
+//! The commands of a socket that have no answer yet, and group commit: scripts that are ready at the same time share one command.
+//!
+//! A batch stays open only until the next write, so nobody waits for company. Any other command closes all batches first. Of those that
+//! close together, releases go first, so no acquisition overtakes one.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use redis::Value;
+use tokio::sync::oneshot::Sender;
+
+use crate::clock::Time;
+use crate::stores::redis::protocol::command::{BatchScript, Command};
+use crate::stores::redis::protocol::errors::is_noscript;
+
+/// With more, the server would idle while a batch fills.
+const MOST_MEMBERS: usize = 16;
+
+/// A longer command gains nothing from a batch.
+const MOST_BYTES: usize = 4 << 10;
+
+/// For how long there are no batches after the server has refused one. A proxy may not take keys of several shards.
+const PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Queue {
+    /// Commands that aren't written yet.
+    pub(super) unsent: Vec<u8>,
+    /// Who gets the answers, in the order of the commands.
+    callers: VecDeque<Callers>,
+    open: Vec<Batch>,
+    /// The scripts whose text the server has been sent.
+    loaded: Vec<&'static BatchScript>,
+    refused_at: Option<Time>,
+}
+
+/// If a sender is dropped, its caller gets an error.
+pub(super) enum Callers {
+    One(Sender<Value>),
+    /// A release whose batch has failed with this error, perhaps after it ran. If the lock is gone now, the error stands.
+    InDoubt(Sender<Value>, Value),
+    Batch(Batch),
+}
+
+pub(super) struct Batch {
+    script: &'static BatchScript,
+    /// What all members have in common: the number of their keys, and some arguments.
+    shape: (usize, Vec<u8>),
+    members: Vec<Member>,
+}
+
+pub(super) struct Member {
+    command: Command,
+    caller: Sender<Value>,
+}
+
+/// What is left to do after an answer.
+#[derive(Default)]
+pub(super) struct Failed {
+    pub(super) members: Vec<Member>,
+    /// The answer, if it is about the whole batch.
+    refusal: Option<Value>,
+    are_releases: bool,
+}
+
+impl Queue {
+    pub(super) fn is_idle(&self) -> bool {
+        self.callers.is_empty() && self.open.is_empty()
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty() || !self.open.is_empty()
+    }
+
+    pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
+        let Some(script) = command.batch.filter(|_| command.bytes() <= MOST_BYTES && !self.is_paused()) else {
+            self.close_batches();
+            return self.add_alone(command, caller);
+        };
+        let [keys, others] = command.of_script();
+        let common =
+            others.enumerate().filter(|(place, _)| !(script.is_own)(*place)).flat_map(|(_, argument)| argument);
+        let shape = (keys.count(), common.copied().collect());
+        let member = Member { command: command.clone(), caller };
+        match self.open.iter_mut().find(|batch| std::ptr::eq(batch.script, script) && batch.shape == shape) {
+            Some(batch) => {
+                batch.members.push(member);
+                if batch.members.len() == MOST_MEMBERS {
+                    self.close_batches();
+                }
+            }
+            None => self.open.insert(
+                if script.is_release { 0 } else { self.open.len() },
+                Batch { script, shape, members: vec![member] },
+            ),
+        }
+    }
+
+    fn add_alone(&mut self, command: &Command, caller: Sender<Value>) {
+        command.write_to(&mut self.unsent);
+        self.callers.push_back(Callers::One(caller));
+    }
+
+    fn is_paused(&self) -> bool {
+        self.refused_at.is_some_and(|time| Time::now().saturating_since(time) < PAUSE)
+    }
+
+    /// Moves the open batches to what is unsent.
+    pub(super) fn close_batches(&mut self) {
+        for mut batch in std::mem::take(&mut self.open) {
+            if batch.members.len() > 1 {
+                let is_loaded = self.loaded.iter().any(|known| std::ptr::eq(*known, batch.script));
+                self.loaded.extend((!is_loaded).then_some(batch.script));
+                batch.command(is_loaded).write_to(&mut self.unsent);
+                self.callers.push_back(Callers::Batch(batch));
+            } else if let Some(Member { command, caller }) = batch.members.pop() {
+                self.add_alone(&command, caller);
+            }
+        }
+    }
+
+    pub(super) fn next_callers(&mut self) -> Option<Callers> {
+        self.callers.pop_front()
+    }
+
+    /// Sends members again, each by itself.
+    pub(super) fn repeat(&mut self, failed: Failed) {
+        let mut doubt = None;
+        match failed.refusal.clone().map(Value::extract_error) {
+            Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
+            Some(_) => (self.refused_at, doubt) = (Some(Time::now()), failed.refusal.filter(|_| failed.are_releases)),
+            None => {}
+        }
+        // A caller that has gone may have sent a release already, which its acquisition must not follow.
+        for Member { command, caller } in failed.members.into_iter().filter(|member| !member.caller.is_closed()) {
+            command.write_to(&mut self.unsent);
+            self.callers.push_back(match &doubt {
+                Some(error) => Callers::InDoubt(caller, error.clone()),
+                None => Callers::One(caller),
+            });
+        }
+    }
+}
+
+impl Batch {
+    fn command(&self, is_loaded: bool) -> Command {
+        let BatchScript { text, hash, has_key, is_own, .. } = self.script;
+        let parts: Vec<_> = self.members.iter().map(|member| member.command.of_script()).collect();
+        let count = (0..self.shape.0).filter(|place| has_key(*place)).count();
+        let keys = parts.iter().flat_map(|[keys, _]| keys.clone().enumerate().filter(|(place, _)| has_key(*place)));
+        let others = |members, wanted: bool| {
+            let others = parts.iter().take(members).flat_map(|[_, others]| others.clone().enumerate());
+            others.filter(move |(place, _)| is_own(*place) == wanted)
+        };
+        let add = |command: Command, (_, argument)| command.copied(argument);
+        let command = if is_loaded { Command::new("EVALSHA").arg(hash) } else { Command::new("EVAL").arg(text) };
+        let command = keys.fold(command.number((count * parts.len()) as u64), add).number(count as u64);
+        others(1, false).chain(others(parts.len(), true)).fold(command, add)
+    }
+}
+
+impl Callers {
+    /// Hands out an answer. Callers may have gone.
+    pub(super) fn answer(self, answer: Value) -> Failed {
+        let mut failed = Failed::default();
+        match (self, answer) {
+            (Callers::InDoubt(caller, error), Value::Int(0)) => drop(caller.send(error)),
+            (Callers::One(caller) | Callers::InDoubt(caller, _), answer) => drop(caller.send(answer)),
+            (Callers::Batch(batch), Value::Array(answers)) if answers.len() == batch.members.len() => {
+                for (member, answer) in batch.members.into_iter().zip(answers) {
+                    match answer {
+                        Value::Nil => failed.members.push(member),
+                        answer => drop(member.caller.send(answer)),
+                    }
+                }
+            }
+            (Callers::Batch(batch), refusal) => {
+                failed =
+                    Failed { members: batch.members, refusal: Some(refusal), are_releases: batch.script.is_release }
+            }
+        }
+        failed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::{Receiver, channel};
+
+    use super::*;
+
+    fn script(is_release: bool) -> &'static BatchScript {
+        Box::leak(Box::new(BatchScript {
+            text: "text".to_owned(),
+            hash: "hash".to_owned(),
+            is_release,
+            has_key: |_| true,
+            is_own: |place| place == 0,
+        }))
+    }
+
+    fn add(queue: &mut Queue, script: Option<&'static BatchScript>, key: &str) -> Receiver<Value> {
+        let (mut command, (caller, answer)) =
+            (Command::new("EVALSHA").arg("one").number(1).arg(key).arg("v"), channel());
+        command.batch = script;
+        queue.add(&command, caller);
+        answer
+    }
+
+    /// The arguments that are written next.
+    fn written(queue: &mut Queue) -> String {
+        queue.close_batches();
+        let text = String::from_utf8(std::mem::take(&mut queue.unsent)).unwrap();
+        text.lines().filter(|line| !line.starts_with(['*', '$'])).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_a_release_overtakes_and_only_a_batch() {
+        let (mut queue, acquire, release) = (Queue::default(), Some(script(false)), Some(script(true)));
+        for (script, key) in [(acquire, "a"), (release, "b"), (acquire, "c"), (None, "d"), (release, "e")] {
+            add(&mut queue, script, key);
+        }
+        assert_eq!(written(&mut queue), "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v");
+    }
+
+    #[test]
+    fn a_failed_member_is_repeated_unless_its_caller_has_gone() {
+        let (mut queue, script) = (Queue::default(), Some(script(false)));
+        let [mut answered, _failed, gone] = ["a", "b", "c"].map(|key| add(&mut queue, script, key));
+        written(&mut queue);
+        drop(gone);
+        let failed = queue.next_callers().unwrap().answer(Value::Array(vec![Value::Int(1), Value::Nil, Value::Nil]));
+        queue.repeat(failed);
+        assert_eq!((answered.try_recv(), written(&mut queue).as_str()), (Ok(Value::Int(1)), "EVALSHA one 1 b v"));
+    }
+
+    #[test]
+    fn a_release_that_may_have_run_is_not_reported_as_lost() {
+        let (mut queue, script) = (Queue::default(), Some(script(true)));
+        let answers = ["a", "b"].map(|key| add(&mut queue, script, key));
+        written(&mut queue);
+        let error = redis::parse_redis_value(b"-ERR upstream\r\n").unwrap();
+        let failed = queue.next_callers().unwrap().answer(error.clone());
+        queue.repeat(failed);
+        for freed in [0, 1] {
+            queue.next_callers().unwrap().answer(Value::Int(freed));
+        }
+        assert_eq!(answers.map(|mut answer| answer.try_recv().unwrap()), [error, Value::Int(1)]);
+    }
+}
