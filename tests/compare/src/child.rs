@@ -6,6 +6,7 @@ use std::process::{self, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use harness::certificates::Certificates;
 use harness::server::free_port;
 use harness::tied;
 use redis::{Client, Connection};
@@ -24,18 +25,26 @@ const PATIENCE: Duration = Duration::from_mins(1);
 /// A server that ends with this program.
 pub(crate) struct Server {
     pub(crate) url: String,
+    /// Set if it also listens for TLS.
+    tls_url: Option<String>,
     process: process::Child,
 }
 
 impl Server {
-    pub(crate) fn start(side: Option<Side>) -> Result<Server, Failure> {
+    fn start(side: Option<Side>, certificates: Option<&Certificates>) -> Result<Server, Failure> {
         let port = free_port().to_string();
         let mut command = tied::tied("redis-server");
         command.args(["--port", &port, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]);
+        let tls_url = certificates.map(|files| {
+            let port = free_port().to_string();
+            command.args(["--tls-port", &port, "--tls-auth-clients", "no"]);
+            command.args(["--tls-cert-file", &files.path("cert.pem"), "--tls-key-file", &files.path("key.pem")]);
+            format!("rediss://127.0.0.1:{port}")
+        });
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let process = cores::on(side, || command.spawn())?
             .map_err(|why| format!("redis-server can't be started: {why} (`cargo xtask needs` installs it)"))?;
-        let server = Server { url: format!("redis://127.0.0.1:{port}"), process };
+        let server = Server { url: format!("redis://127.0.0.1:{port}"), tls_url, process };
         let begin = Instant::now();
         while server.connection().is_err() {
             if begin.elapsed() > Duration::from_secs(10) {
@@ -73,6 +82,7 @@ impl Drop for Server {
 pub(crate) struct Setting {
     /// How many servers of Redis it uses.
     pub(crate) servers: usize,
+    pub(crate) tls: bool,
     /// Whether it uses a Postgres.
     pub(crate) database: bool,
     /// Whether client and server have a processor each. Otherwise they share all.
@@ -89,6 +99,7 @@ pub(crate) struct Child {
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
     pub(crate) database: Option<Database>,
+    _certificates: Option<Certificates>,
     /// How many calls of each task fill a round.
     pub(crate) calls: usize,
 }
@@ -96,19 +107,22 @@ pub(crate) struct Child {
 impl Child {
     pub(crate) fn start(contender: &Contender, setting: Setting) -> Result<Child, Failure> {
         let side = |side| setting.apart.then_some(side);
-        let servers = (0..setting.servers).map(|_| Server::start(side(Side::Server))).collect::<Result<Vec<_>, _>>()?;
+        let certificates = setting.tls.then(Certificates::new);
+        let servers = (0..setting.servers)
+            .map(|_| Server::start(side(Side::Server), certificates.as_ref()))
+            .collect::<Result<Vec<_>, _>>()?;
         let mut urls = Vec::new();
         for server in &servers {
             urls.push(match setting.delay {
                 Some(delay) => delay::before(&server.url, delay)?,
-                None => server.url.clone(),
+                None => server.tls_url.as_ref().unwrap_or(&server.url).clone(),
             });
         }
         let database = setting.database.then(Database::start).transpose()?;
         urls.extend(database.iter().map(Database::url));
-        let start = |_| cores::on(side(Side::Client), || Process::start(contender, &urls))?;
+        let start = |_| cores::on(side(Side::Client), || Process::start(contender, &urls, certificates.as_ref()))?;
         let processes = (0..=setting.fellows).map(start).collect::<Result<_, _>>()?;
-        Ok(Child { processes, servers, database, calls: 1 })
+        Ok(Child { processes, servers, database, _certificates: certificates, calls: 1 })
     }
 
     /// Has it do something, and returns its answer.
@@ -121,6 +135,13 @@ impl Child {
     pub(crate) fn ask_all(&mut self, line: &str) -> Result<Vec<String>, Failure> {
         self.processes.iter_mut().for_each(|process| process.say(line));
         self.processes.iter().map(Process::answer).collect()
+    }
+
+    /// The peak of its process's resident memory.
+    pub(crate) fn megabytes(&self) -> Result<f64, Failure> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.processes[0].handle.id()))?;
+        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+        Ok(peak.ok_or("the process has no `VmHWM`")?.parse::<f64>()? * 1024.0 / 1e6)
     }
 
     /// The microseconds of processor time of all its servers so far.
@@ -136,12 +157,13 @@ struct Process {
 }
 
 impl Process {
-    fn start(contender: &Contender, urls: &[String]) -> Result<Process, Failure> {
+    fn start(contender: &Contender, urls: &[String], certificates: Option<&Certificates>) -> Result<Process, Failure> {
         let mut command = match &contender.program {
             Program::Here(_) => tied::tied(std::env::current_exe()?),
             Program::Script(script) => script.command(),
         };
         command.args([ROLE, contender.name]).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.envs(certificates.map(|files| ("SSL_CERT_FILE", files.path("ca.pem"))));
         let mut handle = command.spawn()?;
         let input = handle.stdin.take().expect("it is piped");
         let output = BufReader::new(handle.stdout.take().expect("it is piped"));

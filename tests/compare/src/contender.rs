@@ -6,11 +6,14 @@ use crate::peers::by_hand::ByHand;
 use crate::peers::distkit::Distkit;
 use crate::peers::distlock::MODES;
 use crate::peers::distributed_lock::DistributedLock;
+use crate::peers::idempotent_by_hand::IdempotentByHand;
 use crate::peers::majority::Majority;
 use crate::peers::postgres_by_hand::PostgresByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
-use crate::workloads::Workload::{self, Contended, Frozen, Held, Network, Postgres, Redlock, Shared};
+use crate::workloads::Workload::{
+    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
+};
 
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
@@ -39,11 +42,16 @@ pub(crate) struct Script {
 /// In each workload, the others are compared with the first one that takes part.
 const BY_HAND: &[Contender] = &[
     Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| serve(ByHand::connect(&urls[0], true))),
-    Contender::new("hand-written", Workload::ALL, |urls| match urls {
-        [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
-        [url] => serve(ByHand::connect(url, false)),
-        _ => serve(Majority::connect(urls)),
-    }),
+    Contender::new("hand-written, idempotent", &[Idempotent], |urls| serve(IdempotentByHand::connect(&urls[0]))),
+    Contender::new(
+        "hand-written",
+        &[Shared, Apart, Network, Tls, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld],
+        |urls| match urls {
+            [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
+            [url] => serve(ByHand::connect(url, false)),
+            _ => serve(Majority::connect(urls)),
+        },
+    ),
 ];
 
 pub(crate) const LIBRARIES: &[Contender] = &[

@@ -18,6 +18,7 @@ mod peers;
 mod statistics;
 mod report;
 mod summary;
+mod chart;
 mod machine;
 
 use std::process::ExitCode;
@@ -34,7 +35,8 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/comparison.m
 /// What holds for all tables.
 const ABOUT: &str = "\
 Unless a table says otherwise, the locked function does nothing, so you see the time of the lock alone. The bold figure is the speed. It is \
-the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better.
+the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better. `µs a call` \
+is the time of a round divided by its calls, `p99` the latency of a call, and `MB` the peak resident memory of the client.
 
 Every client uses Tokio's default runtime, with a thread for each processor. For Redis, the hand-written code uses one \
 `MultiplexedConnection` with its default settings. Over a network it also has `TCP_NODELAY`, which is faster there, and the others are \
@@ -83,7 +85,7 @@ fn run(options: &Options) -> Result<(), Failure> {
     let command = if options.quick { "cargo xtask compare --quick" } else { "cargo xtask compare" };
     let tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
     let page = format!(
-        "# Comparison with other locks\n\n{}\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
+        "# Comparison with other locks\n\n![The speed of distlock beside hand-written code](comparison.svg)\n\n{}\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
         summary::summary(&sections),
         machine::description(),
         tables.join("\n")
@@ -94,6 +96,7 @@ fn run(options: &Options) -> Result<(), Failure> {
     }
     if options.writes() {
         std::fs::write(PAGE, page)?;
+        std::fs::write(std::path::Path::new(PAGE).with_extension("svg"), chart::svg(&sections))?;
         eprintln!("written: {PAGE}");
     }
     Ok(())

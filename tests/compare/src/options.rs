@@ -7,8 +7,9 @@ pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
   --quick            a first look, in about two minutes; a full run takes about thirty
-  --only <workload>  only this one; may be repeated: shared, apart, network, contended, held, redlock, frozen,
-                     postgres, postgresheld; and for docs/resilience.md: outage, overload, waiters, poolers, cleaning;
+  --only <workload>  only this one; may be repeated: shared, idempotent, tls, apart, network, contended, held, redlock,
+                     frozen, postgres, postgresheld, stores;
+                     for docs/resilience.md: outage, overload, waiters, poolers, cleaning;
                      for docs/recipes.md: recipes, etcdheld; for docs/operations.md: lists, leaders
   --write            write the pages also after a quick or partial run, with what that has measured
 

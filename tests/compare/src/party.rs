@@ -4,7 +4,7 @@
 //!
 //! | line | answer |
 //! |---|---|
-//! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed its lock so many times |
+//! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed so many locks; optionally the p99 of a call in µs |
 //! | `turns <tasks> <milliseconds> <key>` | how many microseconds the tasks waited for the key each time; below 0 if time was up before |
 //! | `hold <count>` | how many are held now |
 //! | `cpu` | the seconds of processor time so far |
@@ -23,7 +23,8 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
-use crate::peers::{Peer, Stay};
+use crate::peers::{Calls, Peer, Stay};
+use crate::statistics::{quantile, sorted};
 
 /// How long the lock is kept, and how long a task pauses before it asks again.
 const SECTION: Duration = Duration::from_millis(1);
@@ -61,8 +62,13 @@ impl<P: Peer> Party<P> {
         Ok(match words {
             ["calls", tasks, calls] => {
                 let (begin, calls) = (Instant::now(), number(calls));
-                self.each(number(tasks), |peer, task| async move { peer.calls(task, calls).await })?;
-                begin.elapsed().as_nanos().to_string()
+                let latencies = self.each(number(tasks), |peer, task| async move {
+                    let mut calls = Calls::new(task, calls);
+                    peer.calls(&mut calls).await;
+                    calls.latencies
+                })?;
+                let nanos = begin.elapsed().as_nanos();
+                format!("{nanos} {}", quantile(&sorted(latencies.concat()), 0.99).unwrap_or(f64::NAN))
             }
             ["turns", tasks, millis, key] => {
                 let end = Instant::now() + Duration::from_millis(number(millis) as u64);

@@ -56,26 +56,36 @@ impl Section {
     }
 
     pub(crate) fn to_markdown(&self) -> String {
+        // Three cases are too wide for one table.
+        let tables: Vec<_> =
+            self.cases.chunks(if self.cases.len() > 2 { 1 } else { 2 }).map(|cases| self.table(cases)).collect();
+        format!("## {}\n\n{}\n\n{}", self.title, self.about, tables.join("\n"))
+    }
+
+    fn table(&self, cases: &[Case]) -> String {
         let figures = self.figures.iter().map(|(name, _)| (*name).to_owned());
-        let columns = self.cases.iter().flat_map(|case| std::iter::once(case.name.clone()).chain(figures.clone()));
+        let columns = cases.iter().flat_map(|case| std::iter::once(case.name.clone()).chain(figures.clone()));
         let mut lines = vec![std::iter::once(String::new()).chain(columns).collect()];
         for contender in Contender::of(self.workload) {
-            let cells = self.cases.iter().flat_map(|case| self.cells(case, contender));
+            let cells = cases.iter().flat_map(|case| self.cells(case, contender));
             lines.push(std::iter::once(contender.name.to_owned()).chain(cells).collect());
         }
-        format!("## {}\n\n{}\n\n{}", self.title, self.about, table(&lines))
+        table(&lines)
     }
 
     fn cells(&self, case: &Case, contender: &Contender) -> Vec<String> {
         let first = match (case.rounds(contender), case.speed(contender)) {
             (Err(why), _) => format!("fails: {why}"),
+            (_, Some(Spread { median, .. })) if median < 0.1 => format!("**{median:.3}**"),
             // Such as the hand-written code itself.
             (_, Some(Spread { median, low, high })) if high - low < 0.005 => format!("**{median:.2}**"),
             (_, Some(Spread { median, low, high })) => format!("**{median:.2}** ({low:.2} to {high:.2})"),
             _ => String::new(),
         };
         let figures = self.figures.iter().enumerate().map(|(at, (_, shown))| case.figure(contender, at, *shown));
-        std::iter::once(first).chain(figures.map(|figure| figure.map_or(String::new(), digits))).collect()
+        std::iter::once(first)
+            .chain(figures.map(|figure| figure.filter(|figure| !figure.is_nan()).map_or(String::new(), digits)))
+            .collect()
     }
 }
 

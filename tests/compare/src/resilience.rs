@@ -15,6 +15,7 @@ use std::process::{Command, Stdio};
 
 use futures_util::future::LocalBoxFuture;
 
+pub(crate) use self::service::Store;
 use crate::options::Options;
 use crate::report::table;
 use crate::{Failure, machine};

@@ -1,9 +1,10 @@
 //! The first lines of the page, for readers in a hurry. All figures come from the run.
 
 use crate::contender::Contender;
+use crate::peers::distlock::MODES;
 use crate::report::{Case, Section};
 use crate::workloads::Workload::{
-    self, Apart, Contended, Frozen, Held, Network, Postgres, PostgresHeld, Redlock, Shared,
+    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
 };
 
 const HEAD: &str = "\
@@ -16,8 +17,11 @@ The hand-written code renews in batches on Redis, and one lock at a time on Post
 |---|---|---:|---|
 ";
 
+const LOSSES: &str = "Readers, permits, two keys and idempotent calls on PostgreSQL are compared with a plain lock, which does less. With one \
+task, sqlx's advisory lock beats every lock that waits for the disk.";
+
 /// Where each mode of `choose_if` has a row.
-const FREE: &[Workload] = &[Shared, Apart, Network];
+const FREE: &[Workload] = &[Shared, Idempotent, Tls, Apart, Network];
 
 const OTHERS: [(&str, &str, &[Workload]); 5] = [
     ("distlock, `wait`, a contended lock", "many calls want the same lock", &[Contended]),
@@ -43,7 +47,23 @@ pub(crate) fn summary(sections: &[Section]) -> String {
         let (average, slowest, place) = standing(sections.flat_map(|section| speeds(section, mode)).collect())?;
         Some(format!("| {name} | {choose_if} | **{average:.2}** | {slowest:.2}: {place} |\n"))
     };
-    HEAD.to_owned() + &modes.chain(others).filter_map(row).collect::<String>()
+    HEAD.to_owned() + &modes.chain(others).filter_map(row).collect::<String>() + &losses(sections)
+}
+
+/// Each mode that is clearly slower than hand-written code somewhere, with its worst case.
+fn losses(sections: &[Section]) -> String {
+    let loss = |mode: &Contender| {
+        let compared = sections.iter().filter(|section| section.workload != Stores);
+        let mut speeds: Vec<_> = compared.flat_map(|section| speeds(section, mode)).collect();
+        speeds.retain(|(speed, _)| *speed < 0.9);
+        let count = speeds.len();
+        let (_, slowest, place) = standing(speeds)?;
+        Some(format!("| {} | {count} | {slowest:.2}: {place} |\n", mode.name))
+    };
+    let rows: String = MODES.iter().filter_map(loss).collect();
+    format!(
+        "\n## Where distlock loses\n\n{LOSSES}\n\n| mode | cases below 0.9 | slowest case |\n|---|---:|---|\n{rows}"
+    )
 }
 
 /// The medians of a mode, with their places.

@@ -8,7 +8,7 @@ use redis::aio::MultiplexedConnection;
 use redis::io::tcp::TcpSettings;
 use redis::{Client, IntoConnectionInfo, RedisResult, cmd};
 
-use super::{Peer, Stay, TTL};
+use super::{Calls, Peer, Stay, TTL};
 
 const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
@@ -89,10 +89,10 @@ impl Peer for ByHand {
     }
 
     /// As short as it can be written: the key and the token are all that a call makes.
-    async fn calls(&self, task: usize, calls: usize) {
+    async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
-        for _ in 0..calls {
-            let (key, token) = (format!("order:{task}"), uuid::Uuid::new_v4().to_string());
+        for id in orders {
+            let (key, token) = (format!("order:{id}"), uuid::Uuid::new_v4().to_string());
             assert!(hand.try_acquire(&key, &token).await.unwrap(), "nobody else wants it");
             assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
         }

@@ -38,10 +38,9 @@ impl Peer for Distkit {
         held.release().await.unwrap();
     }
 
-    async fn calls(&self, task: usize, calls: usize) {
-        let mutex = self.mutex(&format!("order:{task}"));
-        for _ in 0..calls {
-            mutex.try_lock().await.unwrap().release().await.unwrap();
+    async fn calls(&self, orders: &mut super::Calls) {
+        for id in orders {
+            self.mutex(&format!("order:{id}")).try_lock().await.unwrap().release().await.unwrap();
         }
     }
 }

@@ -1,15 +1,18 @@
 //! distlock, through the attribute, in each mode that the documentation recommends.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use futures_util::future::BoxFuture;
 
-use super::{Peer, Stay};
+use super::{Calls, Peer, Stay};
 use crate::contender::Contender;
 use crate::party::serve;
-use crate::workloads::Workload::{Apart, Contended, Frozen, Held, Network, Postgres, PostgresHeld, Redlock, Shared};
+use crate::resilience::Store;
+use crate::workloads::Workload::{
+    Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
+};
 
 /// One more mode is one more entry here and one more function below.
 pub(crate) const MODES: &[Contender] = &[
@@ -21,7 +24,9 @@ pub(crate) const MODES: &[Contender] = &[
     },
     Contender {
         choose_if: Some("calls should wait in a FIFO queue"),
-        ..Contender::new("distlock, `wait`", &[Shared, Apart, Network, Contended, Postgres], |urls| run(urls, wait))
+        ..Contender::new("distlock, `wait`", &[Shared, Apart, Network, Tls, Contended, Postgres], |urls| {
+            run(urls, wait)
+        })
     },
     Contender {
         choose_if: Some("calls are short, and the network takes most of their time"),
@@ -31,16 +36,24 @@ pub(crate) const MODES: &[Contender] = &[
     },
     Contender {
         choose_if: Some("a repeated call must not do the work again"),
-        // Each call pays a new order.
-        ..Contender::new("distlock, `wait`, `idempotent`", &[Shared, Apart, Network, Postgres], |urls| {
-            run(urls, |_| pay(fastrand::u64(..)));
-        })
+        ..Contender::new("distlock, `wait`, `idempotent`", &[Idempotent, Postgres], |urls| run(urls, pay))
     },
-    Contender::new("distlock, a repeated `idempotent` call", &[Shared, Postgres], |urls| run(urls, pay)),
+    Contender::new("distlock, a repeated `idempotent` call", &[Idempotent, Postgres], |urls| {
+        serve(Distlock::connect(urls, calls(|task, _| pay(task))));
+    }),
+    Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {
+        let builder = LockManager::builder().redis_client(redis::Client::open(urls[0].as_str()).unwrap());
+        serve(async { Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await });
+    }),
     Contender::new("distlock, `wait`, two `keys`", &[Shared], |urls| run(urls, transfer)),
-    Contender::new("distlock, `wait`, `mode = read`", &[Shared], |urls| run(urls, read)),
+    Contender::new("distlock, `wait`, `mode = read`", &[Shared, Postgres], |urls| run(urls, read)),
     Contender::new("distlock, `wait`, `mode = write`", &[Shared], |urls| run(urls, write)),
     Contender::new("distlock, `wait`, `permits`", &[Shared], |urls| run(urls, look_up)),
+    Contender::new("Redis", &[Stores], |_| on_its_own("Redis")),
+    Contender::new("PostgreSQL", &[Stores], |_| on_its_own("PostgreSQL")),
+    Contender::new("etcd", &[Stores], |_| on_its_own("etcd")),
+    Contender::new("ZooKeeper", &[Stores], |_| on_its_own("ZooKeeper")),
+    Contender::new("Kubernetes", &[Stores], |_| on_its_own("Kubernetes")),
 ];
 
 #[distributed_lock(key = "order:<id>", ttl = "3s")]
@@ -94,32 +107,49 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     urls: &[String],
     call: impl Fn(u64) -> F + Copy + Send + Sync + 'static,
 ) {
-    let calls = move |task, calls| -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(async move {
-            for _ in 0..calls {
-                call(task).await.unwrap();
-            }
-        })
-    };
-    serve(Distlock::connect(urls, Arc::new(calls)));
+    serve(Distlock::connect(urls, calls(move |_, id| call(id))));
 }
 
-/// Calls a function so many times, for this task. It is boxed, so that what serves it is compiled once for all modes.
-type Calls = Arc<dyn Fn(u64, usize) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+/// Starts a store, which ends with this process.
+fn on_its_own(store: &str) {
+    let store = harness::runtime::runtime().block_on(Store::start(store));
+    serve(Distlock::connect(&[store.url_at(&store.address())], calls(|_, id| wait(id))));
+}
+
+/// Calls a function for each order. It is boxed, so that what serves it is compiled once for all modes.
+type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
+
+/// `call` gets the number of its task, and the id of a new order.
+fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
+    call: impl Fn(u64, u64) -> F + Copy + Send + Sync + 'static,
+) -> Function {
+    Arc::new(move |orders| {
+        Box::pin(async move {
+            let task = orders.task;
+            for id in orders {
+                call(task, id).await.unwrap();
+            }
+        })
+    })
+}
 
 #[derive(Clone)]
 struct Distlock {
     locks: LockManager,
-    calls: Calls,
+    calls: Function,
 }
 
 impl Distlock {
     /// With the manager installed for the whole process.
-    async fn connect(urls: &[String], calls: Calls) -> Distlock {
+    async fn connect(urls: &[String], calls: Function) -> Distlock {
         let locks = match urls {
             [url] => LockManager::connect(url).await.unwrap(),
             urls => LockManager::builder().redlock(urls.to_vec()).build().await.unwrap(),
         };
+        Distlock::with(locks, calls).await
+    }
+
+    async fn with(locks: LockManager, calls: Function) -> Distlock {
         locks.migrate().await.unwrap();
         locks.install().unwrap();
         Distlock { locks, calls }
@@ -139,8 +169,8 @@ impl Peer for Distlock {
         held.release().await.unwrap();
     }
 
-    async fn calls(&self, task: usize, calls: usize) {
-        (self.calls)(task as u64, calls).await;
+    async fn calls(&self, orders: &mut Calls) {
+        (self.calls)(orders).await;
     }
 
     async fn hold(&self, id: usize, stay: Stay) {

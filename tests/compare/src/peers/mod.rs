@@ -1,6 +1,7 @@
 //! The locks that are measured, each as its own documentation advises, and otherwise with its defaults.
 
 pub(crate) mod by_hand;
+pub(crate) mod idempotent_by_hand;
 pub(crate) mod majority;
 pub(crate) mod postgres_by_hand;
 pub(crate) mod distlock;
@@ -12,7 +13,7 @@ pub(crate) mod sqlx;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -30,11 +31,11 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     /// Returns when the server has answered.
     fn release(held: Self::Held) -> impl Future<Output = ()> + Send;
 
-    /// Takes and frees the lock of this task so many times.
-    fn calls(&self, task: usize, calls: usize) -> impl Future<Output = ()> + Send {
+    /// Takes and frees the lock of each order.
+    fn calls(&self, orders: &mut Calls) -> impl Future<Output = ()> + Send {
         async move {
-            for _ in 0..calls {
-                Self::release(self.acquire(&format!("order:{task}")).await).await;
+            for id in orders {
+                Self::release(self.acquire(&format!("order:{id}")).await).await;
             }
         }
     }
@@ -46,6 +47,31 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
             stay.until_the_end().await;
             Self::release(held).await;
         }
+    }
+}
+
+/// The ids of new orders, one for each call of a task. The time from one to the next is the latency of a call.
+pub(crate) struct Calls {
+    pub(crate) task: u64,
+    count: usize,
+    begin: Option<Instant>,
+    /// In microseconds.
+    pub(crate) latencies: Vec<f64>,
+}
+
+impl Calls {
+    pub(crate) fn new(task: usize, count: usize) -> Calls {
+        Calls { task: task as u64, count, begin: None, latencies: Vec::with_capacity(count) }
+    }
+}
+
+impl Iterator for Calls {
+    type Item = u64;
+
+    fn next(&mut self) -> Option<u64> {
+        let now = Instant::now();
+        self.latencies.extend(self.begin.replace(now).map(|begin| (now - begin).as_secs_f64() * 1e6));
+        (self.latencies.len() < self.count).then(|| fastrand::u64(..))
     }
 }
 

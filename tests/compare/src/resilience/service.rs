@@ -11,7 +11,7 @@ use harness::server::Server;
 use harness::zookeeper::{self, ZooKeeper};
 use tokio::time::sleep;
 
-pub(super) enum Store {
+pub(crate) enum Store {
     Redis(Server),
     Postgres(Postgres),
     Etcd(Etcd),
@@ -21,7 +21,7 @@ pub(super) enum Store {
 
 impl Store {
     /// Starts the store that a case names first.
-    pub(super) async fn start(case: &str) -> Store {
+    pub(crate) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(Server::options().directive("appendonly", "yes").start().await),
             Some("etcd") => Store::Etcd(etcd::Options::default().start().await),
@@ -48,7 +48,7 @@ impl Store {
         }
     }
 
-    pub(super) fn address(&self) -> String {
+    pub(crate) fn address(&self) -> String {
         match self {
             Store::Redis(server) => server.address(),
             Store::Postgres(server) => server.address(),
@@ -66,7 +66,7 @@ impl Store {
         connect(self.url_at(address)).await
     }
 
-    pub(super) fn url_at(&self, address: &str) -> String {
+    pub(crate) fn url_at(&self, address: &str) -> String {
         match self {
             Store::Redis(server) => server.url_at(address),
             Store::Postgres(server) => server.url_at(address),

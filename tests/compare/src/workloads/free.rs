@@ -2,21 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-use super::Workload::{self, Apart, Frozen, Network, Postgres, Redlock, Shared};
+use super::Workload::{self, Apart, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls};
 use crate::Failure;
 use crate::child::{Child, Setting};
-use crate::report::{Case, MEDIAN, Section};
+use crate::report::{Case, MEDIAN, MOST, Section};
 use crate::rounds::{calibrate, measure};
+
+const CALL: (&str, f64) = ("µs a call", MEDIAN);
+const P99: (&str, f64) = ("p99 in µs", MEDIAN);
+const MEMORY: (&str, f64) = ("MB", MOST);
 
 pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let one = Setting { servers: 1, ..Setting::default() };
     let five = Setting { servers: 5, ..Setting::default() };
-    let (setting, tasks, rounds, millis) = match workload {
-        Apart => (Setting { apart: true, ..one }, 64, 41, 100),
-        Network => (Setting { delay: Some(Duration::from_micros(500)), ..one }, 64, 21, 200),
-        Redlock | Frozen => (five, 16, 11, 200),
-        Postgres => (Setting { database: true, ..Setting::default() }, 64, 21, 200),
-        _ => (one, 64, 41, 100),
+    let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
+        Apart => (Setting { apart: true, ..one }, &[1, 64], 21, 100),
+        Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
+        Network => (Setting { delay: Some(Duration::from_micros(500)), ..one }, &[1, 64], 11, 200),
+        Redlock | Frozen => (five, &[1, 16], 11, 200),
+        Postgres => (Setting { database: true, ..Setting::default() }, &[1, 64, 640], 11, 200),
+        Stores => (Setting::default(), &[1, 64], 9, 300),
+        _ => (one, &[1, 64, 640], 21, 100),
     };
     let (rounds, round) = if quick { (5, Duration::from_millis(50)) } else { (rounds, Duration::from_millis(millis)) };
     let case = |tasks: usize| {
@@ -30,37 +36,52 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         Case { name, measured: measure(workload, setting, rounds, prepare, |child| calls(child, tasks)) }
     };
     let (title, about) = words(workload);
-    let figures = match workload {
-        Postgres => &[("µs a call", MEDIAN), ("µs of PostgreSQL", MEDIAN)],
-        _ => &[("µs a call", MEDIAN), ("µs of Redis", MEDIAN)],
+    let figures: &[_] = match workload {
+        Stores => &[CALL, P99, MEMORY],
+        Postgres => &[CALL, P99, MEMORY, ("µs of PostgreSQL", MEDIAN)],
+        _ => &[CALL, P99, MEMORY, ("µs of Redis", MEDIAN)],
     };
-    Section { workload, title, about: about.to_owned(), figures, cases: [1, tasks].map(case).into() }
+    Section { workload, title, about: about.to_owned(), figures, cases: tasks.iter().copied().map(case).collect() }
 }
 
 fn words(workload: Workload) -> (&'static str, &'static str) {
     match workload {
         Shared => (
             "A free lock",
-            "Each task calls a function with a lock of its own, on the same machine as Redis. Client and Redis share all processors.",
+            "Each task calls a function with a new key each time, on the same machine as Redis. Client and Redis share all processors.",
         ),
-        Apart => {
-            ("A free lock, with a processor each", "The same, but the client has one processor, and Redis another one.")
-        }
+        Idempotent => (
+            "An idempotent call",
+            "The same, but a result is saved. The hand-written code pipelines its `SET` with a `GET` of the result, and its script saves \
+             that. distlock's record is longer. A repeated call only reads.",
+        ),
+        Tls => (
+            "A free lock, over TLS",
+            "The same as the first, with `rediss://`. A client that you pass to `redis_client` keeps the connection of the crate `redis`.",
+        ),
+        Stores => (
+            "Each store",
+            "distlock with `wait`, compared with itself on Redis, here with `appendonly`. etcd and ZooKeeper have three members. \
+             [Another page](recipes.md) compares them with the locks of their own clients.",
+        ),
+        Apart => (
+            "A free lock, with a processor each",
+            "The same as the first, but the client has one processor, and Redis another one.",
+        ),
         Network => (
             "A free lock, over a network",
             "The same as the first, over a proxy that delays each packet by 0.5 ms in each direction. It doesn't limit the throughput.",
         ),
         Redlock => (
             "Five servers",
-            "Each task takes and frees its own lock over five servers. The hand-written code asks all servers at once, and goes on when \
+            "Each task takes and frees locks over five servers. The hand-written code asks all servers at once, and goes on when \
              three of them have answered.",
         ),
         Postgres => (
             "A free lock in PostgreSQL",
-            "The same as the first, with PostgreSQL. `fsync` is on, as in production, so a commit waits for the disk. Each client has a pool of \
-             10 connections. The hand-written code inserts a row with an expiry, and then deletes it. sqlx uses advisory locks, which \
-             belong to a connection and never wait for the disk. With `release = background`, the next call of a task often arrives \
-             before the release of the previous one, and then waits for it.",
+            "The same as the first, with PostgreSQL. `fsync` is on, as in production, so a commit waits for the disk. The hand-written code inserts a row with an expiry, \
+             and then deletes it. It saves no result. sqlx uses advisory locks, which belong to a connection and write nothing. Both have \
+             10 connections, and distlock's calls have 2.",
         ),
         _ => ("Five servers, one of them frozen", "The same, but one server accepts connections and doesn't answer."),
     }
@@ -68,9 +89,15 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
 
 fn calls(child: &mut Child, tasks: usize) -> Result<Vec<f64>, Failure> {
     let before = child.server_cpu()?;
-    let nanos: f64 = child.ask(&format!("calls {tasks} {}", child.calls))?.parse()?;
+    let answer = child.ask(&format!("calls {tasks} {}", child.calls))?;
+    let (nanos, p99) = answer.split_once(' ').unwrap_or((&answer, "NaN"));
     let calls = (tasks * child.calls) as f64;
-    Ok(vec![nanos / 1e3 / calls, (child.server_cpu()? - before) / calls])
+    Ok(vec![
+        nanos.parse::<f64>()? / 1e3 / calls,
+        p99.parse()?,
+        child.megabytes()?,
+        (child.server_cpu()? - before) / calls,
+    ])
 }
 
 /// Lets the contender meet the server before, and then for as long as it takes to notice: a command may take a second.

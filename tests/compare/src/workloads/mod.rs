@@ -10,6 +10,8 @@ use crate::report::Section;
 pub(crate) enum Workload {
     /// Free locks, with all on the same processors.
     Shared,
+    Idempotent,
+    Tls,
     Apart,
     Network,
     Contended,
@@ -20,13 +22,17 @@ pub(crate) enum Workload {
     /// Free locks in Postgres.
     Postgres,
     PostgresHeld,
+    /// Free locks in each store.
+    Stores,
 }
 
-use Workload::{Apart, Contended, Frozen, Held, Network, Postgres, PostgresHeld, Redlock, Shared};
+use Workload::{
+    Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
+};
 
 impl Workload {
     pub(crate) const ALL: &[Workload] =
-        &[Shared, Apart, Network, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld];
+        &[Shared, Idempotent, Tls, Apart, Network, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld, Stores];
 
     pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
@@ -34,7 +40,9 @@ impl Workload {
 
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Apart | Network | Redlock | Frozen | Postgres => free::run(self, quick),
+            Shared | Idempotent | Tls | Stores | Apart | Network | Redlock | Frozen | Postgres => {
+                free::run(self, quick)
+            }
             Contended => contended::run(quick),
             Held | PostgresHeld => held::run(self, quick),
         }
