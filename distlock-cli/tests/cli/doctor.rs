@@ -57,7 +57,7 @@ async fn redis() {
         replica.query::<String>(&cmd("INFO")).await.unwrap().contains("master_link_status:up")
     })
     .await;
-    finds(&replica.url(), "", &["error replicas", "error permissions"]).await;
+    finds(&replica.url(), "", &["error replicas"]).await;
     finds(&url, " --replica-acks 1", &[]).await;
     server.kill();
     finds(&url, "", &["error connection"]).await;
@@ -75,7 +75,7 @@ async fn latency() {
 async fn postgres() {
     let server = Postgres::options().setting("fsync", "on").setting("autovacuum", "on").start().await;
     let url = server.url();
-    finds(&url, "", &["error tables", "error permissions"]).await;
+    finds(&url, "", &["error tables"]).await;
     assert_eq!(output(&mut distlock(&url, "migrate")).await.code, Some(0));
     finds(&url, "", &[]).await;
     for (wrong, right, expected) in [

@@ -116,8 +116,8 @@ async fn never_overlaps_under_contention(cx: &Context) {
             pending::<Outcome>().await
         };
         let call = async |locks: &LockManager| {
-            while revocations.get() < 8 {
-                let work = async { if revocations.get() < 8 { term().await } else { Ok(0) } };
+            while revocations.get() < 40 {
+                let work = async { if revocations.get() < 40 { term().await } else { Ok(0) } };
                 let outcome =
                     locks.lock(&key).ttl(SHORT_TTL / 4).backoff(backoff).wait(LONG).run(work.boxed_local()).await;
                 assert!(
@@ -128,5 +128,5 @@ async fn never_overlaps_under_contention(cx: &Context) {
         };
         join_all([&cx.locks, &cx.locks, &cx.other].map(call)).await;
     };
-    join_all((0..25).map(case)).await;
+    join_all((0..5).map(case)).await;
 }

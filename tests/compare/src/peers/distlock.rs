@@ -25,7 +25,7 @@ pub(crate) const MODES: &[Contender] = &[
     Contender {
         choose_if: Some("calls should wait in a FIFO queue"),
         ..Contender::new("distlock, `wait`", &[Shared, Apart, Network, Tls, Contended, Postgres], |urls| {
-            run(urls, wait)
+            run(urls, wait);
         })
     },
     Contender {

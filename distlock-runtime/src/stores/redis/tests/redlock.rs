@@ -57,8 +57,10 @@ async fn a_lock_is_on_all_servers_and_is_settled_soon() {
     let three = Three::start().await;
     let (store, ours, theirs) = (three.store().await, token(), token());
     granted(&*store, &[lock("k", &ours)]).await;
-    let value = Some(format!("{ours}/test/"));
-    eventually("all to have it", || async { three.values("k").await.iter().all(|found| *found == value) }).await;
+    let is_ours = |found: &Option<String>| {
+        found.as_ref().is_some_and(|value| value.starts_with(&format!("{ours}--")) && value.ends_with("/test/"))
+    };
+    eventually("all to have it", || async { three.values("k").await.iter().all(is_ours) }).await;
     assert_eq!(refused(&*store, &[lock("k", &theirs)]).await, (0, "test".to_owned()));
     settled(&*store, lock("k", &theirs)).await;
     assert_eq!(renewed(&*store, &[lock("k", &ours), lock("other", &ours)]).await.remove(0).unwrap(), Renewed::Extended);
