@@ -8,7 +8,8 @@ CREATE VIEW stands AS
         SELECT format('lock:{%s}', key) AS name, expires, token || '/' || owner AS value
             FROM distlock_locks WHERE expires > now()
         UNION ALL
-        SELECT format('lock:{%s}%s', key, CASE WHEN state <> 'holds' THEN ':' || state END), expires, token || '/' || owner
+        SELECT format('lock:{%s}%s', key, CASE WHEN state <> 'holds' THEN ':' || state END), expires,
+            token || '/' || split_part(owner, E'\t', 1) -- The time of a share follows its owner.
             FROM distlock_callers WHERE expires > now()
         UNION ALL
         -- There may be thousands of saved results. One is of interest only if it stays for too long.
