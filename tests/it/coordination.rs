@@ -75,6 +75,24 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
     assert!(begin.elapsed() > SHORT && !guard.lease().is_held());
 }
 
+/// The store removes its own expired nodes. One whose renewal has arrived, but has no answer yet, isn't expired.
+async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
+    let (store, mut lock) = (locks.store(), distlock::store::Lock::new("in-flight", "token", SHORT));
+    lock.timeout = LONG;
+    let (held, is_extended) = ([lock], std::sync::OnceLock::new());
+    store.acquire(&held).await.unwrap();
+    // The renewal comes late in the lease.
+    tokio::time::sleep(SHORT * 3 / 4).await;
+    let answer = |_, renewed| _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
+    let (sent, mut renewal) = (Instant::now(), store.renew(&held, &answer));
+    assert!(futures_util::FutureExt::now_or_never(&mut renewal).is_none());
+    // Its answer is read only after the first lease has ended.
+    tokio::time::sleep(SHORT * 3 / 5).await;
+    renewal.await;
+    let is_held = locks.status("in-flight").await.unwrap().is_held();
+    assert!(is_held || is_extended.get() == Some(&false) || sent.elapsed() >= SHORT);
+}
+
 /// Each member in turn is the leader or the one that the client uses.
 async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
     let locks =

@@ -15,6 +15,7 @@ async fn on_one_server() {
         a_new_process_takes_over_by_the_servers_clock(&cluster),
         a_silent_holder_is_evicted_after_its_ttl(&cluster.address, |address| cluster.url_at("shop", address)),
         tokens_are_above_the_time(&locks),
+        a_renewal_in_flight_keeps_its_node(&locks),
         logins_rotate_and_refusals_name_their_fix(&cluster),
         a_deleted_lease_stays_deleted(&cluster, &locks),
     );

@@ -37,6 +37,8 @@ impl<S: Service> CoordinatedStore<S> {
             if node.entry.is_revoked && !must_write {
                 return Ok(Some(node));
             }
+            // The write may arrive long before its answer. Meanwhile the node must not be cleaned up as expired.
+            self.ledger.change(lock, |record| record.needed = record.needed.max(Time::now().saturating_add(lock.ttl)));
             if let Some(node) = self.service.update(lock, &node, &node.entry.renewed(lock)).await? {
                 return Ok(Some(node));
             }
