@@ -61,3 +61,26 @@ async fn a_server_that_is_not_known_to_be_standalone_gets_no_batches() {
     let server = Server::start().await;
     assert!(pay_all(&server, &connect(&format!("{}?protocol=resp2", server.url())).await, "order").await >= 200);
 }
+
+#[tokio::test]
+async fn a_member_takes_no_lock_of_another() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    server.set_for(&redis_key("held"), ANOTHER, FOR_EVER).await;
+    let outcomes = join_all(["first", "a", "held", "b"].map(|key| pay(&manager, key, 7))).await;
+    assert!(matches!(&outcomes[..], [Ok(7), Ok(7), Err(LockError::Busy { .. }), Ok(7)]), "{outcomes:?}");
+    assert_eq!(server.get(&redis_key("held")).await.as_deref(), Some(ANOTHER));
+}
+
+#[tokio::test]
+async fn a_member_frees_no_lock_of_another() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let guard = hold(manager.lock_all(["a", "lost", "z"]).ttl(10 * LONG)).await;
+    server.set_for(&redis_key("lost"), ANOTHER, FOR_EVER).await;
+    assert!(guard.release().await.unwrap_err().is_lost());
+    assert_eq!(
+        (server.keys().await, server.get(&redis_key("lost")).await),
+        (vec![redis_key("lost")], Some(ANOTHER.to_owned()))
+    );
+}
