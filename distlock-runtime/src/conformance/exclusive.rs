@@ -162,8 +162,9 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Arc<dyn Store>)
 async fn each_of_many_locks_has_its_answer(store: Arc<dyn Store>) {
     let keys: Vec<_> = (0..600).map(|number| format!("conformance:many:{number}")).collect();
     let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..lock("", "anna") }).collect();
-    for lock in locks.iter().step_by(3) {
-        granted(&store, *lock).await;
+    // One by one, a busy server would take longer than the first lease lasts.
+    for chunk in locks.chunks(15) {
+        join_all(chunk.iter().step_by(3).map(|lock| granted(&store, *lock))).await;
     }
     let held: Vec<_> = (0..600).map(|number| number % 3 == 0).collect();
     renew_all(&store, &locks, &held).await;
