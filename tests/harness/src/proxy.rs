@@ -7,6 +7,7 @@
 //! text in what a client sends. A command is one write of the client and far smaller than a packet, so it isn't cut in
 //! two here.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -237,7 +238,18 @@ impl State {
 
 async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr, JoinHandle<()>) {
     on_runtime(async move {
-        let listener = TcpListener::bind(address).await.unwrap();
+        let bound = async {
+            loop {
+                match TcpListener::bind(address).await {
+                    // A child process has the previous listener until it calls `exec`.
+                    Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                        tokio::time::sleep(Duration::from_millis(10)).await
+                    }
+                    bound => return bound.unwrap(),
+                }
+            }
+        };
+        let listener = soon("the port of a proxy", bound).await;
         let address = listener.local_addr().unwrap();
         let acceptor = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
