@@ -130,11 +130,14 @@ async fn local_readers_enter_together(cx: &Context) {
 }
 
 async fn release_fills_all_permits(cx: &Context) {
-    let (holder, together) = (hold(cx.other.lock("k")).await, Barrier::new(3));
+    let (holder, together, running) = (hold(cx.other.lock("k")).await, Barrier::new(3), Cell::new(0));
     let work = async || {
+        assert!(running.replace(running.get() + 1) < 3, "a fourth holder");
         together.wait().await;
-        assert_eq!(cx.holders("k").await, 3);
+        // On etcd and ZooKeeper, a caller that loses a race has a holder's node until its next request.
+        cx.until_holders("k", 3).await;
         together.wait().await;
+        running.set(running.get() - 1);
     };
     let calls =
         [&cx.locks, &cx.other].repeat(3).into_iter().map(|locks| under(locks.lock("k").permits(3).wait(LONG), work()));
