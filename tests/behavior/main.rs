@@ -11,6 +11,7 @@
 )]
 
 mod suite;
+mod admission;
 mod context;
 mod call;
 mod fixture;
@@ -51,7 +52,7 @@ fn stores() -> Vec<Store> {
     ]
 }
 
-/// Most tests wait, so far more of them fit side by side than there are cores.
+/// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps the load down.
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
@@ -120,6 +121,7 @@ impl Store {
         // The thread's name tells whose panic is in the output.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {
+            let _admitted = admission::admit();
             thread.spawn(move || self.run(test))?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             Ok(())
         };

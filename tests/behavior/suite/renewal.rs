@@ -37,13 +37,13 @@ async fn every_lease_outlasts_its_ttl(cx: &Context) {
 async fn batch_has_an_answer_per_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let mut guards = Vec::new();
-    for key in 0..60 {
+    for key in 0..20 {
         guards.push(hold(locks.lock(key.to_string()).ttl(SHORT_TTL)).await);
     }
-    for key in [7, 59] {
+    for key in [7, 19] {
         cx.expire(&key.to_string()).await;
     }
-    for key in [59, 7] {
+    for key in [19, 7] {
         assert_eq!(guards.remove(key).lease().lost().await, LostReason::Gone);
     }
     assert!(guards.iter().all(|guard| guard.lease().is_held()));

@@ -28,13 +28,15 @@ pub struct Options {
     pub has_links: bool,
     /// After how many milliseconds of silence a leader is replaced. With a short time, a slow machine causes elections.
     pub election_timeout: u32,
+    /// Whether a write waits for the disk. Without that, only a crash of the machine loses anything, and a busy disk stalls no test.
+    pub is_durable: bool,
     /// Further flags. `{client}` is the plain URL of the member.
     pub flags: String,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { members: 3, has_links: false, election_timeout: 1_000, flags: String::new() }
+        Options { members: 3, has_links: false, election_timeout: 1_000, is_durable: false, flags: String::new() }
     }
 }
 
@@ -64,12 +66,13 @@ impl Options {
             let line = format!(
                 "--name m{index} --data-dir {} --listen-client-urls http://{client} --advertise-client-urls http://{client} \
                  --listen-peer-urls http://{} --initial-advertise-peer-urls http://{} --initial-cluster {} --pre-vote \
-                 --election-timeout {election} --heartbeat-interval {} {}",
+                 --election-timeout {election} --heartbeat-interval {} --unsafe-no-fsync={} {}",
                 data.display(),
                 peers[index],
                 announced[index],
                 cluster.join(","),
                 election / 10,
+                !self.is_durable,
                 self.flags.replace("{client}", &format!("http://{client}")),
             );
             let program = std::env::var("DISTLOCK_ETCD").unwrap_or_else(|_| "etcd".to_owned());

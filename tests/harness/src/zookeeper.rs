@@ -57,7 +57,7 @@ impl Options {
             fs::write(data.join("myid"), (index + 1).to_string()).unwrap();
             let mut config = format!(
                 "dataDir={}\nclientPort={client}\nclientPortAddress=127.0.0.1\ntickTime=2000\ninitLimit=30\nsyncLimit=5\nmaxClientCnxns=0\n\
-                 admin.enableServer=false\npreAllocSize=1024\n{}\n",
+                 admin.enableServer=false\npreAllocSize=1024\nforceSync=no\n{}\n",
                 data.display(),
                 self.config
             );

@@ -24,15 +24,16 @@ impl Store {
     pub(crate) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(Server::options().directive("appendonly", "yes").start().await),
-            Some("etcd") => Store::Etcd(etcd::Options::default().start().await),
+            Some("etcd") => Store::Etcd(etcd::Options { is_durable: true, ..Default::default() }.start().await),
             Some("ZooKeeper") => {
-                // The tests turn the optimizing compiler off.
+                // The tests turn the optimizing compiler and `fsync` off.
                 let flags = "-XX:TieredStopAtLevel=4".to_owned();
-                let config = "maxSessionTimeout=4000000".to_owned();
+                let config = "maxSessionTimeout=4000000\nforceSync=yes".to_owned();
                 Store::ZooKeeper(zookeeper::Options { flags, config, ..Default::default() }.start().await)
             }
             Some("Kubernetes") => {
-                let cluster = Kubernetes::start().await;
+                let etcd = etcd::Options { is_durable: true, ..etcd::Options::single("") };
+                let cluster = Kubernetes::start_on(etcd.start().await).await;
                 cluster.create_namespace("locks").await;
                 Store::Kubernetes(cluster)
             }
