@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Process;
+use super::batches::{Batches, Kind};
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError, Unsupported,
@@ -25,6 +26,7 @@ pub(super) struct Link {
     /// How many are late.
     pub(super) late: f64,
     pub(super) flaw: Option<Flaw>,
+    pub(super) batches: Option<Arc<Batches>>,
 }
 
 /// A mistake that the simulation must find.
@@ -123,7 +125,7 @@ impl Link {
     }
 
     /// Sends a request, and waits for the answer.
-    async fn ask<T: Send + 'static>(
+    pub(super) async fn ask<T: Send + 'static>(
         &self,
         timeout: Duration,
         request: impl FnOnce(&Server) -> T + Send + 'static,
@@ -161,7 +163,7 @@ impl Link {
             self.server.count(&lock.token, |count| count + 1);
         }
         let flaw = self.flaw;
-        self.ask(timeout, move |server| {
+        self.ask_in_batch(Kind::Acquisitions, timeout, move |server| {
             let short =
                 |lock: &OwnedLock| if flaw == Some(Flaw::ShortLease) { lock.lock.ttl / 2 } else { lock.lock.ttl };
             let done = request(server, locks.iter().map(|lock| Lock { ttl: short(lock), ..lock.get() }).collect());
@@ -270,8 +272,9 @@ impl Store for Link {
                 Released { settled: !server.on_their_way.lock().unwrap().contains_key(&lock.token), ..released }
             };
             let (all, timeout) = (owned(locks), locks[0].timeout);
-            let answers =
-                self.ask(timeout, move |server| all.iter().map(|lock| release(server, lock)).collect::<Vec<_>>());
+            let answers = self.ask_in_batch(Kind::Releases, timeout, move |server| {
+                all.iter().map(|lock| release(server, lock)).collect::<Vec<_>>()
+            });
             match answers.await {
                 Ok(answers) => {
                     answers.into_iter().enumerate().for_each(|(index, released)| answer(index, Ok(released)));

@@ -23,6 +23,8 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 struct Outcome {
     history: Vec<(u128, usize, String)>,
     fault: Option<String>,
+    /// How many requests shared a batch.
+    batched: usize,
 }
 
 #[derive(Clone)]
@@ -82,7 +84,9 @@ async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError
 }
 
 async fn call(world: World, locks: LockManager) {
-    tokio::time::sleep(Duration::from_millis(fastrand::u64(..3_000))).await;
+    // Batches need calls that begin at the same time.
+    let start = if world.link.batches.is_some() { fastrand::u64(..2) * 1_500 } else { fastrand::u64(..3_000) };
+    tokio::time::sleep(Duration::from_millis(start)).await;
     let nested = (fastrand::u8(..4) == 0).then(|| any_request(&locks));
     let call = run_under(any_request(&locks), world.clone(), nested);
     // Some callers give up by themselves.
@@ -133,11 +137,12 @@ async fn disturb(server: Arc<Server>, processes: Vec<Arc<Process>>) -> bool {
     has_crashed
 }
 
+/// Odd seeds have group commit.
 fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(seed, || async {
         let server = Server::new(Process::new(9, SKEW));
-        let world =
-            World { link: Link { server, lost: 0.03, late: 0.08, flaw }, judge: Arc::default(), _working: None };
+        let link = Link { server, lost: 0.03, late: 0.08, flaw, batches: (seed % 2 == 1).then(Arc::default) };
+        let world = World { link, judge: Arc::default(), _working: None };
         let processes: Vec<_> = (0..3).map(|name| Process::new(name, SKEW)).collect();
         let all: Vec<_> = processes.iter().map(|one| one.spawn(process(world.clone()))).collect();
         let disturber = tokio::spawn(disturb(world.link.server.clone(), processes));
@@ -157,8 +162,9 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
                 world.link.server.process.enter(0, found);
             }
         }
+        let batched = world.link.batches.as_ref().map_or(0, |batches| batches.members.load(Ordering::Relaxed));
         let mut judge = world.judge();
-        Outcome { history: std::mem::take(&mut judge.history), fault: judge.fault.take() }
+        Outcome { history: std::mem::take(&mut judge.history), fault: judge.fault.take(), batched }
     })
 }
 
@@ -191,7 +197,7 @@ fn no_promise_is_broken_in_any_schedule() {
 }
 
 fn check(seed: u64) {
-    let Outcome { history, fault } = simulate(seed, None);
+    let Outcome { history, fault, .. } = simulate(seed, None);
     if let Some(fault) = fault {
         let start = history.len().saturating_sub(40);
         history.iter().skip(start).for_each(|event| println!("{event:?}"));
@@ -218,6 +224,13 @@ fn a_seed_repeats_its_schedule() {
 }
 
 #[test]
+fn odd_seeds_have_batches() {
+    for seed in 0..20 {
+        assert_eq!(simulate(seed, None).batched > 0, seed % 2 == 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn each_planted_flaw_is_found() {
     for flaw in [
         Flaw::ReleasesAnybody,
@@ -226,8 +239,10 @@ fn each_planted_flaw_is_found() {
         Flaw::LeavesLocksBehind,
         Flaw::SavesForAnybody,
     ] {
-        let found = (0..3_000).find_map(|seed| simulate(seed, Some(flaw)).fault.map(|fault| (seed, fault)));
-        let (seed, fault) = found.unwrap_or_else(|| panic!("{flaw:?} was not found"));
-        println!("{flaw:?}: seed {seed}, {fault}");
+        for (first, how) in [(0, "without"), (1, "with")] {
+            let found = (first..6_000).step_by(2).find_map(|seed| Some((seed, simulate(seed, Some(flaw)).fault?)));
+            let (seed, fault) = found.unwrap_or_else(|| panic!("{flaw:?} was not found {how} batches"));
+            println!("{flaw:?}: seed {seed}, {fault}");
+        }
     }
 }

@@ -1,0 +1,98 @@
+//! Group commit, as lock managers see it on PostgreSQL and Redis: the members of a batch are late or lost together, a release may
+//! overtake an acquisition, and a cancelled member is left out unless its batch is on its way.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::link::{Link, Server};
+use super::{beside, here, thread};
+use crate::store::StoreError;
+
+/// One batch in so many is rolled back, after [`LOCK_TIMEOUT`].
+const ROLLED_BACK: u8 = 10;
+const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Acquisitions,
+    Releases,
+}
+
+#[derive(Default)]
+pub(super) struct Batches {
+    /// Each thread of each process has a pool.
+    pools: Mutex<BTreeMap<(usize, usize), Arc<Pool>>>,
+    /// How many requests were sent together with others.
+    pub(super) members: AtomicUsize,
+}
+
+struct Pool {
+    connections: Semaphore,
+    /// The open batch of each kind.
+    open: Mutex<[Vec<Member>; 2]>,
+}
+
+type Answer = Box<dyn Any + Send>;
+
+struct Member {
+    request: Box<dyn FnOnce(&Server) -> Answer + Send>,
+    timeout: Duration,
+    caller: oneshot::Sender<Answer>,
+}
+
+impl Link {
+    /// Sends a request in a batch, if this link has batches.
+    pub(super) async fn ask_in_batch<T: Send + 'static>(
+        &self,
+        kind: Kind,
+        timeout: Duration,
+        request: impl FnOnce(&Server) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let Some(batches) = &self.batches else { return self.ask(timeout, request).await };
+        let new = || Arc::new(Pool { connections: Semaphore::new(2), open: Mutex::default() });
+        let pool = batches.pools.lock().unwrap().entry((here().name, thread())).or_insert_with(new).clone();
+        let (caller, answer) = oneshot::channel();
+        {
+            let batch = &mut pool.open.lock().unwrap()[kind as usize];
+            batch.push(Member { request: Box::new(|server| Box::new(request(server))), timeout, caller });
+            if batch.len() == 1 {
+                tokio::spawn(beside(self.clone().send_open_batch(pool.clone(), kind)));
+            }
+        }
+        match tokio::time::timeout(timeout, answer).await {
+            Ok(Ok(answer)) => Ok(*answer.downcast().unwrap()),
+            _ => Err(StoreError::unanswered("a batch had no answer in time")),
+        }
+    }
+
+    /// A batch stays open until it has a connection.
+    async fn send_open_batch(self, pool: Arc<Pool>, kind: Kind) {
+        let _connection = pool.connections.acquire().await.unwrap();
+        let members = std::mem::take(&mut pool.open.lock().unwrap()[kind as usize]);
+        if members.len() > 1 && fastrand::u8(..ROLLED_BACK) == 0 {
+            tokio::time::sleep(LOCK_TIMEOUT).await;
+            join_all(members.into_iter().map(|member| self.send_batch(vec![member]))).await;
+        } else {
+            self.send_batch(members).await;
+        }
+    }
+
+    async fn send_batch(&self, mut members: Vec<Member>) {
+        members.retain(|member| !member.caller.is_closed());
+        let Some(timeout) = members.iter().map(|member| member.timeout).max() else { return };
+        if let Some(batches) = self.batches.as_ref().filter(|_| members.len() > 1) {
+            batches.members.fetch_add(members.len(), Ordering::Relaxed);
+        }
+        let (requests, callers): (Vec<_>, Vec<_>) = members.into_iter().map(|one| (one.request, one.caller)).unzip();
+        let answers = self.ask(timeout, |server| requests.into_iter().map(|run| run(server)).collect::<Vec<_>>());
+        for (caller, answer) in callers.into_iter().zip(answers.await.unwrap_or_default()) {
+            drop(caller.send(answer));
+        }
+    }
+}
