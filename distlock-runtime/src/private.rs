@@ -83,7 +83,8 @@ impl Call {
     #[cfg(feature = "idempotent")]
     #[must_use]
     pub fn in_function<T>(self, _: T) -> Call {
-        let function = Some(type_name::<T>().trim_end_matches("::{{closure}}"));
+        // `trim_end_matches` would build a searcher in every call.
+        let function = std::iter::successors(Some(type_name::<T>()), |path| path.strip_suffix("::{{closure}}")).last();
         Call { identity: self.identity.map(|identity| Identity { function, ..identity }), ..self }
     }
 

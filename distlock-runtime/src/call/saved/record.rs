@@ -31,19 +31,18 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     if let Some(why) = &error {
         lease.acquisition().reporter().not_saved(&format!("{why}; further calls get an error"));
     }
-    let record = [
-        ("format", member(Some(FORMAT))),
-        ("name", member(identity.name.as_deref())),
-        ("function", member(identity.function)),
-        ("keys", member(Some(keys(request)).filter(|keys| !keys.is_empty()))),
-        ("fingerprint", member(identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)))),
-        // No two calls save the same text, so a release that is repeated knows its own.
-        ("token", member(Some(token))),
-        ("error", member(error)),
-        ("result", result),
-    ];
-    let record: BTreeMap<_, _> = record.into_iter().filter(|(_, value)| value.is_some()).collect();
-    serde_json::to_string(&record).unwrap_or_default()
+    let mut record = Vec::with_capacity(256 + result.as_ref().map_or(0, |json| json.get().len()));
+    member(&mut record, "error", error);
+    member(&mut record, "fingerprint", identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)));
+    member(&mut record, "format", Some(FORMAT));
+    member(&mut record, "function", identity.function);
+    member(&mut record, "keys", Some(keys(request)).filter(|keys| !keys.is_empty()));
+    member(&mut record, "name", identity.name.as_deref());
+    member(&mut record, "result", result);
+    // No two calls save the same text, so a release that is repeated knows its own.
+    member(&mut record, "token", Some(token));
+    record.push(b'}');
+    String::from_utf8(record).unwrap_or_default()
 }
 
 fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
@@ -57,8 +56,14 @@ fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, Str
     }
 }
 
-fn member(value: Option<impl Serialize>) -> Option<Box<RawValue>> {
-    to_raw_value(&value?).ok()
+/// Adds a member to a JSON object, which it opens if it is the first.
+fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
+    let Some(value) = value else { return };
+    object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
+    object.extend_from_slice(name.as_bytes());
+    object.extend_from_slice(b"\":");
+    // Texts, numbers and JSON can always be written to memory.
+    let _ = serde_json::to_writer(object, &value);
 }
 
 /// In the given order: a transfer from one account to another isn't the one back.

@@ -33,21 +33,27 @@ impl<'a> Iterator for Arguments<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
-        let line = self.0.split_inclusive(|byte| *byte == b'\n').next()?;
-        let (first, rest) = self.0.split_at_checked(line.len() + decimal(line) + 2)?;
+        let (digits, length) = decimal(self.0.get(1..)?);
+        let (first, rest) = self.0.split_at_checked("$\r\n\r\n".len() + digits + length)?;
         self.0 = rest;
         Some(first)
     }
 }
 
-fn decimal(text: &[u8]) -> usize {
-    text.iter().filter(|byte| byte.is_ascii_digit()).fold(0, |number, digit| number * 10 + usize::from(digit - b'0'))
+/// How many digits a text begins with, and their value.
+fn decimal(text: &[u8]) -> (usize, usize) {
+    let digits = text.iter().take_while(|byte| byte.is_ascii_digit());
+    digits.fold((0, 0), |(count, number), digit| (count + 1, number * 10 + usize::from(digit - b'0')))
 }
 
 impl Command {
     pub(crate) fn new(name: &str) -> Command {
-        // A command for one lock usually fits in.
-        Command { arguments: 0, text: Vec::with_capacity(320), batch: None }.arg(name)
+        // A command for one lock usually fits in, also with a short result.
+        Command::with_capacity(name, 640)
+    }
+
+    pub(crate) fn with_capacity(name: &str, bytes: usize) -> Command {
+        Command { arguments: 0, text: Vec::with_capacity(bytes), batch: None }.arg(name)
     }
 
     pub(crate) fn arg(self, text: &str) -> Command {
@@ -70,23 +76,20 @@ impl Command {
     }
 
     /// Adds one of the [`Arguments`] of another command.
-    pub(crate) fn copied(mut self, argument: &[u8]) -> Command {
+    pub(crate) fn push(&mut self, argument: &[u8]) {
         self.arguments += 1;
         self.text.extend_from_slice(argument);
-        self
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.text.len()
     }
 
-    /// The keys and the other arguments of a command that runs a script.
-    pub(crate) fn of_script(&self) -> [Arguments<'_>; 2] {
-        let mut others = Arguments(&self.text);
-        let count = others.nth(2).and_then(|count| count.split(|byte| *byte == b'\n').nth(1)).map_or(0, decimal);
-        let all = others.0;
-        others.by_ref().take(count).for_each(drop);
-        [Arguments(all.get(..all.len() - others.0.len()).unwrap_or_default()), others]
+    /// The number of keys of a command that runs a script, and its keys followed by the other arguments.
+    pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
+        let mut arguments = Arguments(&self.text);
+        let count = arguments.nth(2).and_then(|count| count.split(|byte| *byte == b'\n').nth(1));
+        (decimal(count.unwrap_or_default()).1, arguments)
     }
 
     /// Appends what the server has to read.
@@ -111,9 +114,16 @@ impl Command {
 }
 
 fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
-    out.push(kind);
-    out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
-    out.extend_from_slice(b"\r\n");
+    // Nearly all counts are short, and a copy of a fixed length needs no call.
+    match u8::try_from(count) {
+        Ok(count @ ..10) => out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
+        Ok(count @ ..100) => out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n']),
+        _ => {
+            out.push(kind);
+            out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 #[cfg(test)]
@@ -128,5 +138,15 @@ mod tests {
         ours.write_to(&mut text);
         assert_eq!(text, theirs);
         assert_eq!(ours.for_redis().get_packed_command(), theirs);
+    }
+
+    #[test]
+    fn arguments_of_any_length_are_read_back() {
+        let texts: Vec<_> = (0..300).map(|length| "1".repeat(length)).collect();
+        let command = texts.iter().fold(Command::new("EVAL").arg("return 1").number(12), |all, text| all.arg(text));
+        let (keys, arguments) = command.of_script();
+        let expected: Vec<_> = texts.iter().map(|text| format!("${}\r\n{text}\r\n", text.len()).into_bytes()).collect();
+        assert_eq!(keys, 12);
+        assert_eq!(arguments.collect::<Vec<_>>(), expected);
     }
 }

@@ -42,11 +42,23 @@ impl End {
 
 /// Reads a complete reply. The frequent ones are read here, because that is faster.
 pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
-    match reply {
-        b"+OK\r\n" => Ok(Value::Okay),
-        b"$-1\r\n" | b"_\r\n" => Ok(Value::Nil),
-        [b':', line @ ..] => number(line).map_or_else(|| parse_redis_value(reply), |number| Ok(Value::Int(number))),
-        reply => parse_redis_value(reply),
+    let frequent = match reply {
+        // The answer to a batch.
+        [b'*', b'0'..=b'9', ..] => {
+            reply.split_inclusive(|byte| *byte == b'\n').skip(1).map(scalar).collect::<Option<_>>().map(Value::Array)
+        }
+        line => scalar(line),
+    };
+    frequent.map_or_else(|| parse_redis_value(reply), Ok)
+}
+
+fn scalar(line: &[u8]) -> Option<Value> {
+    match line {
+        b"+OK\r\n" => Some(Value::Okay),
+        b"$-1\r\n" | b"_\r\n" => Some(Value::Nil),
+        b":1\r\n" => Some(Value::Int(1)),
+        [b':', line @ ..] => number(line).map(Value::Int),
+        _ => None,
     }
 }
 
@@ -70,6 +82,9 @@ mod tests {
         "$4\r\na\r\nb\r\n",
         "*-1\r\n",
         "*0\r\n",
+        "*4\r\n:1\r\n$-1\r\n_\r\n:-20\r\n",
+        "*2\r\n:1\r\n$2\r\n:1\r\n",
+        "*2\r\n*1\r\n:1\r\n:1\r\n",
         "*2\r\n$1\r\na\r\n*1\r\n:7\r\n",
         "_\r\n",
         "#t\r\n",

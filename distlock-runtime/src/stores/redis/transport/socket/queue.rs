@@ -44,8 +44,10 @@ pub(super) enum Callers {
 
 pub(super) struct Batch {
     script: &'static BatchScript,
-    /// What all members have in common: the number of their keys, and some arguments.
-    shape: (usize, Vec<u8>),
+    /// How many keys each member has.
+    keys: usize,
+    /// The arguments that all members have in common.
+    common: Vec<u8>,
     members: Vec<Member>,
 }
 
@@ -77,12 +79,16 @@ impl Queue {
             self.close_batches();
             return self.add_alone(command, caller);
         };
-        let [keys, others] = command.of_script();
-        let common =
-            others.enumerate().filter(|(place, _)| !(script.is_own)(*place)).flat_map(|(_, argument)| argument);
-        let shape = (keys.count(), common.copied().collect());
+        let (keys, arguments) = command.of_script();
+        let common = arguments.skip(keys).enumerate().filter(|(place, _)| !(script.is_own)(*place));
+        let common = common.map(|(_, argument)| argument);
+        let fits = |batch: &&mut Batch| {
+            std::ptr::eq(batch.script, script)
+                && batch.keys == keys
+                && common.clone().try_fold(&*batch.common, <[u8]>::strip_prefix).is_some_and(<[u8]>::is_empty)
+        };
         let member = Member { command: command.clone(), caller };
-        match self.open.iter_mut().find(|batch| std::ptr::eq(batch.script, script) && batch.shape == shape) {
+        match self.open.iter_mut().find(fits) {
             Some(batch) => {
                 batch.members.push(member);
                 if batch.members.len() == MOST_MEMBERS {
@@ -91,7 +97,7 @@ impl Queue {
             }
             None => self.open.insert(
                 if script.is_release { 0 } else { self.open.len() },
-                Batch { script, shape, members: vec![member] },
+                Batch { script, keys, common: common.flatten().copied().collect(), members: vec![member] },
             ),
         }
     }
@@ -145,18 +151,28 @@ impl Queue {
 impl Batch {
     fn command(&self, is_loaded: bool) -> Command {
         let BatchScript { text, hash, has_key, is_own, .. } = self.script;
-        let parts: Vec<_> = self.members.iter().map(|member| member.command.of_script()).collect();
-        let count = (0..self.shape.0).filter(|place| has_key(*place)).count();
-        let keys = parts.iter().flat_map(|[keys, _]| keys.clone().enumerate().filter(|(place, _)| has_key(*place)));
-        let others = |members, wanted: bool| {
-            let others = parts.iter().take(members).flat_map(|[_, others]| others.clone().enumerate());
-            others.filter(move |(place, _)| is_own(*place) == wanted)
-        };
-        let add = |command: Command, (_, argument)| command.copied(argument);
-        let command = if is_loaded { Command::new("EVALSHA").arg(hash) } else { Command::new("EVAL").arg(text) };
-        let command = keys.fold(command.number((count * parts.len()) as u64), add).number(count as u64);
-        others(1, false).chain(others(parts.len(), true)).fold(command, add)
+        let (name, script) = if is_loaded { ("EVALSHA", hash) } else { ("EVAL", text) };
+        let bytes = self.members.iter().map(|member| member.command.bytes()).sum();
+        let count = (0..self.keys).filter(|place| has_key(*place)).count();
+        let mut command = Command::with_capacity(name, bytes).arg(script).number((count * self.members.len()) as u64);
+        let mut others = Vec::with_capacity(self.members.len());
+        for member in &self.members {
+            let mut arguments = member.command.of_script().1;
+            pick(&mut command, arguments.by_ref().take(self.keys), has_key);
+            others.push(arguments);
+        }
+        command = command.number(count as u64);
+        pick(&mut command, others.first().cloned().into_iter().flatten(), |place| !is_own(place));
+        for arguments in others {
+            pick(&mut command, arguments, is_own);
+        }
+        command
     }
+}
+
+/// Adds the arguments whose place is wanted.
+fn pick<'a>(command: &mut Command, arguments: impl Iterator<Item = &'a [u8]>, is_wanted: impl Fn(usize) -> bool) {
+    arguments.enumerate().filter(|(place, _)| is_wanted(*place)).for_each(|(_, argument)| command.push(argument));
 }
 
 impl Callers {
