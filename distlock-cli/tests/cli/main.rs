@@ -23,7 +23,9 @@ use tokio::process::{Child, Command};
 const BINARY: &str = env!("CARGO_BIN_EXE_distlock");
 
 fn distlock(url: &str, line: &str) -> Command {
-    let mut command = Command::new(BINARY);
+    // A shell's background job inherits an ignored SIGINT.
+    let mut command = Command::new("env");
+    command.args(["--default-signal", BINARY]);
     command.env("DISTLOCK_URL", url).env("DISTLOCK_TIMEOUT", "60s").args(line.split(' ')).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
