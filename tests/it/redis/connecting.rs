@@ -61,7 +61,7 @@ async fn tls_to_a_plain_server_is_named() {
     let server = Server::start().await;
     let builder = builder(server.url().replace("redis://", "rediss://"));
     let error = builder.connect_timeout(Duration::from_millis(300)).build().await.unwrap_err().to_string();
-    assert!(error.contains("(TLS)"), "{error}");
+    assert!(error.contains("(TLS)") && error.contains("this port has no TLS"), "{error}");
 }
 
 #[tokio::test]

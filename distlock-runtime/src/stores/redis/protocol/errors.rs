@@ -102,7 +102,9 @@ impl Unreachable {
         match self {
             Unreachable::Failed(error) => explain_connect(error, address),
             Unreachable::TimedOut(time) => {
-                StoreError::transient(format!("{address} could not be connected to within {time:?}"))
+                // Redis takes a handshake for the beginning of a command, and waits for the rest.
+                let hint = if address.ends_with("(TLS)") { "; it is down, or this port has no TLS" } else { "" };
+                StoreError::transient(format!("{address} could not be connected to within {time:?}{hint}"))
             }
             Unreachable::NotFound { text, permanent: true } => StoreError::permanent(text),
             Unreachable::NotFound { text, permanent: false } => StoreError::transient(text),

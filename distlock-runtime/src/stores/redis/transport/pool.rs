@@ -14,6 +14,7 @@ use tokio::task::AbortHandle;
 use super::connection::{Connection, Endpoint};
 use super::connector::{Connector, Outcome};
 use crate::store::StoreError;
+use crate::stores::redis::protocol::errors::Unreachable;
 
 /// The connections to one server.
 pub(crate) struct Pool {
@@ -114,7 +115,7 @@ impl Pool {
                 outcome.map_err(|unreachable| unreachable.explain(address))
             }
             Ok(Err(_)) => Err(ended()),
-            Err(_) => Err(StoreError::transient(format!("{address} could not be connected to within {timeout:?}"))),
+            Err(_) => Err(Unreachable::TimedOut(timeout).explain(address)),
         }
     }
 
