@@ -1,8 +1,11 @@
 //! Group commit. In each test, the calls are ready at once, because one task polls them all.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use distlock::store::{Acquired, Lock};
+use distlock::store::LockMode::{Exclusive, Read};
+use distlock::store::{Acquired, Lock, Renewed, StoreError};
 use distlock::{LockError, LockManager, Mode};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
@@ -111,4 +114,32 @@ async fn a_grant_beside_a_refusal_waits_for_the_disk() {
     let guards = join_all(["a", "b", "c"].map(|key| locks.lock(key).mode(Mode::Read).acquire())).await;
     assert_eq!(guards.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!(number(&database, "SELECT count(*) FROM commits WHERE synchronous = 'on'").await, 2);
+}
+
+#[tokio::test]
+async fn a_locked_row_fails_only_its_own_renewal() {
+    let database = Database::create().await;
+    let (store, operator) = (locks(&database.url()).await.store(), client(&database.url()).await);
+    let lock = |key, mode| {
+        let mut lock = Lock::new(key, key, 10 * LONG);
+        (lock.mode, lock.timeout) = (mode, Duration::from_secs(10));
+        lock
+    };
+    let all = [lock("a", Exclusive), lock("b", Exclusive), lock("c", Read), lock("d", Read), lock("gone", Exclusive)];
+    for lock in &all[..4] {
+        assert!(matches!(store.acquire(&[*lock]).await.unwrap(), Acquired::Granted(_)));
+    }
+    // A reader's renewal doesn't need the row of its lock.
+    let rows =
+        "distlock_locks WHERE key IN ('a', 'd') FOR UPDATE; SELECT FROM distlock_callers WHERE key = 'c' FOR UPDATE";
+    operator.batch_execute(&format!("BEGIN; SELECT FROM {rows}")).await.unwrap();
+    let answers = Mutex::new(BTreeMap::new());
+    let is_blocked =
+        |error: StoreError| error.is_transient() && error.to_string().contains("another transaction has locked");
+    let answer = |index, renewed: Result<_, _>| {
+        assert!(answers.lock().unwrap().insert(index, renewed.map_err(is_blocked)).is_none());
+    };
+    store.renew(&all, &answer).await;
+    let answers: Vec<_> = answers.into_inner().unwrap().into_values().collect();
+    assert_eq!(answers, [Err(true), Ok(Renewed::Extended), Err(true), Ok(Renewed::Extended), Ok(Renewed::Lost)]);
 }

@@ -13,6 +13,12 @@ use crate::store::StoreError;
 
 pub(super) const MOST_MEMBERS: usize = 128;
 
+/// The `lock_timeout` of a first batch, and of a member that is known to be blocked.
+pub(super) const PATIENT: &str = "100ms";
+
+/// The `lock_timeout` while a batch is split. It is short, since each part may be blocked, and the other callers wait for them all.
+pub(super) const IMPATIENT: &str = "2ms";
+
 /// A member's row, or `None` if its batch was rolled back.
 type Answer = Result<Option<Row>, StoreError>;
 
@@ -83,7 +89,8 @@ impl Batch {
     pub(super) async fn send(&self, connection: &Connection) -> Result<Vec<Row>, StoreError> {
         let objects: Vec<_> = self.members.iter().map(|member| &*member.parameters).collect();
         let timeout = self.members.iter().map(|member| member.timeout).max().unwrap_or_default();
-        match connection.ask(&self.query, &[&format!("[{}]", objects.join(","))], timeout).await {
+        let lock_timeout = if self.size == MOST_MEMBERS { PATIENT } else { IMPATIENT };
+        match connection.ask(&self.query, &[&format!("[{}]", objects.join(",")), &lock_timeout], timeout).await {
             Ok(mut rows) if rows.len() == objects.len() => {
                 rows.sort_by_cached_key(|row| row.try_get::<_, i64>("ordinality").ok());
                 Ok(rows)

@@ -42,6 +42,10 @@ pub(super) fn is_connection_limit(error: &StoreError) -> bool {
     error.to_string().contains(LOWER_POOL_SIZE)
 }
 
+pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
+    db_error(error).is_some_and(|error| *error.code() == SqlState::LOCK_NOT_AVAILABLE)
+}
+
 /// What the server itself has said.
 pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
     error.source()?.downcast_ref::<Error>()?.as_db_error()
@@ -68,6 +72,9 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         )),
         &SqlState::READ_ONLY_SQL_TRANSACTION => {
             StoreError::transient(format!("{address} takes no writes, as a standby does: {message}"))
+        }
+        &SqlState::LOCK_NOT_AVAILABLE => {
+            StoreError::transient(format!("{text}; another transaction has locked a row or a table of distlock"))
         }
         &SqlState::CHARACTER_NOT_IN_REPERTOIRE => StoreError::permanent(format!(
             "{address} can't keep this text, which has a character with the number 0: {message}"

@@ -10,11 +10,10 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Row;
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
-use super::batch::MOST_MEMBERS;
-use super::errors::db_error;
+use super::batch::{IMPATIENT, MOST_MEMBERS, PATIENT};
+use super::errors::is_lock_timeout;
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
 use super::queries::Query;
@@ -59,13 +58,13 @@ impl Pools {
                 return Ok(vec![row]);
             }
         }
-        // It keeps the `lock_timeout` of a batch. So if it is blocked, it gives its connection to others from time to time.
+        // It keeps a `lock_timeout`. So if it is blocked, it gives its connection to others from time to time.
         let (alone, deadline, mut turn) = (format!("[{member}]"), deadline.min(Instant::now() + time), None);
         loop {
-            let rows = self.get(Purpose::Other).await?.ask(query, &[&alone], time).await;
+            let lock_timeout = if turn.is_some() { PATIENT } else { IMPATIENT };
+            let rows = self.get(Purpose::Other).await?.ask(query, &[&alone, &lock_timeout], time).await;
             drop(turn.take());
-            let error = rows.as_ref().err().and_then(db_error);
-            if error.is_none_or(|error| *error.code() != SqlState::LOCK_NOT_AVAILABLE) || Instant::now() >= deadline {
+            if !rows.as_ref().is_err_and(is_lock_timeout) || Instant::now() >= deadline {
                 return rows;
             }
             let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else { return rows };

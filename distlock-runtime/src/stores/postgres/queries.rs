@@ -52,6 +52,7 @@ pub(super) struct Queries {
     pub(super) result: Query,
     pub(super) forget: Query,
     pub(super) poll: Query,
+    pub(super) blocked: Query,
     pub(super) heartbeat: Query,
     pub(super) status: Query,
     pub(super) keys: Query,
@@ -73,7 +74,7 @@ impl Queries {
             ask,
             release,
             release_saving,
-            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
+            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG, TEXT]),
             renew_saving: query(
                 "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                  ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
@@ -91,6 +92,7 @@ impl Queries {
                 &[TEXT],
             ),
             poll: Query::new(include_str!("sql/poll.sql"), schema, ASK),
+            blocked: Query::new(include_str!("sql/blocked.sql"), schema, &[TEXTS, TEXTS]),
             heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
             status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
             keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
@@ -103,7 +105,7 @@ impl Queries {
 fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 4] {
     let mut with_batch = |sql: &str, types, batched: &str, columns: &str| {
         let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
-        let batched = query(&batched.replace("<members>", &format!("\n{members}")), &[TEXT]);
+        let batched = query(&batched.replace("<members>", &format!("\n{members}")), &[TEXT, TEXT]);
         Query { batched: Some(Arc::new(batched)), ..query(sql, types) }
     };
     let acquire = with_batch(

@@ -268,7 +268,7 @@ impl Store for PostgresStore {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
-            let values: [&(dyn ToSql + Sync); 4] = [&vec![""], &vec![""], &vec![0_i64], &true];
+            let values: [&(dyn ToSql + Sync); 5] = [&vec![""], &vec![""], &vec![0_i64], &true, &"0"];
             self.pools.query(Purpose::Renewal, &self.queries.renew, &values, lock.timeout).await.map(drop)
         })
     }

@@ -12,32 +12,13 @@ use tokio_postgres::types::ToSql;
 use super::{PostgresStore, millis};
 use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
 use crate::stores::postgres::answers::column;
+use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
         let (saving, plain): (Vec<_>, Vec<_>) = locks.iter().enumerate().partition(|(_, lock)| lock.save.is_some());
-        if !plain.is_empty() {
-            let keys: Vec<&str> = plain.iter().map(|(_, lock)| lock.key).collect();
-            let tokens: Vec<&str> = plain.iter().map(|(_, lock)| lock.token).collect();
-            let ttls: Vec<i64> = plain.iter().map(|(_, lock)| millis(lock.ttl)).collect();
-            let shared = plain.iter().any(|(_, lock)| lock.mode.is_shared());
-            let values: [&(dyn ToSql + Sync); 4] = [&keys, &tokens, &ttls, &shared];
-            let time = plain.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
-            let renewed = within(time, self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time)).await;
-            let renewed = renewed.and_then(|rows| column::<i64>(&rows)).map(HashSet::<i64>::from_iter);
-            for (place, (index, _)) in (1..).zip(&plain) {
-                answer(
-                    *index,
-                    match &renewed {
-                        Ok(renewed) if renewed.contains(&place) => Ok(Renewed::Extended),
-                        Ok(renewed) if renewed.contains(&-place) => Err(StoreError::revoked()),
-                        Ok(_) => Ok(Renewed::Lost),
-                        Err(error) => Err(error.copy()),
-                    },
-                );
-            }
-        }
+        self.renew_together(plain, answer).await;
         for (index, lock) in saving {
             let Some(Save { result, keep, late }) = lock.save else { continue };
             let values: [&(dyn ToSql + Sync); 6] =
@@ -46,6 +27,51 @@ impl PostgresStore {
             let saved = saved.and_then(|rows| column::<bool>(&rows));
             answer(index, saved.map(|saved| if saved.contains(&true) { Renewed::Extended } else { Renewed::Lost }));
         }
+    }
+
+    /// A row that another transaction has locked costs the other renewals a quarter of their timeout.
+    async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
+        let renewing = async {
+            loop {
+                let error = match self.renew_all(&locks, time).await {
+                    Err(error) if is_lock_timeout(&error) && locks.len() > 1 => error,
+                    renewed => return renewed,
+                };
+                let (keys, tokens) = keys_and_tokens(&locks);
+                let blocked =
+                    self.pools.query(Purpose::Renewal, &self.queries.blocked, &[&keys, &tokens], time).await?;
+                let (blocked, mut places) = (HashSet::<i64>::from_iter(column(&blocked)?), 1..);
+                if blocked.len() == locks.len() {
+                    return Err(error);
+                }
+                for (index, _) in locks.extract_if(.., |_| places.next().is_some_and(|place| blocked.contains(&place)))
+                {
+                    answer(index, Err(error.copy()));
+                }
+            }
+        };
+        let renewed = within(time, renewing).await;
+        for (place, (index, _)) in (1..).zip(locks) {
+            let renewed = match &renewed {
+                Ok(renewed) if renewed.contains(&place) => Ok(Renewed::Extended),
+                Ok(renewed) if renewed.contains(&-place) => Err(StoreError::revoked()),
+                Ok(_) => Ok(Renewed::Lost),
+                Err(error) => Err(error.copy()),
+            };
+            answer(index, renewed);
+        }
+    }
+
+    /// Returns the places of the renewed locks, counted from 1, and the negative places of the revoked ones.
+    async fn renew_all(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Result<HashSet<i64>, StoreError> {
+        let (keys, tokens) = keys_and_tokens(locks);
+        let ttls: Vec<i64> = locks.iter().map(|(_, lock)| millis(lock.ttl)).collect();
+        let shared = locks.iter().any(|(_, lock)| lock.mode.is_shared());
+        let lock_timeout = millis(time / 4).clamp(1, i32::MAX.into()).to_string();
+        let values: [&(dyn ToSql + Sync); 5] = [&keys, &tokens, &ttls, &shared, &lock_timeout];
+        let rows = self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time).await?;
+        column(&rows).map(HashSet::from_iter)
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
@@ -86,12 +112,15 @@ impl PostgresStore {
             let rows = self.pools.query_once(query, &values, member, time).await?;
             return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
         }
-        let keys: Vec<&str> = locks.iter().map(|(_, lock)| lock.key).collect();
-        let tokens: Vec<&str> = locks.iter().map(|(_, lock)| lock.token).collect();
+        let (keys, tokens) = keys_and_tokens(locks);
         let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
         let rows = self.pools.query_once(&self.queries.release_several, &values, Value::default, time).await?;
         Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
     }
+}
+
+fn keys_and_tokens<'a>(locks: &[(usize, &Lock<'a>)]) -> (Vec<&'a str>, Vec<&'a str>) {
+    locks.iter().map(|(_, lock)| (lock.key, lock.token)).unzip()
 }
 
 /// Gives up after some time. If a new connection is needed, that takes a part of it.
