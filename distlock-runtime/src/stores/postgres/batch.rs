@@ -16,8 +16,8 @@ pub(super) const MOST_MEMBERS: usize = 128;
 /// The `lock_timeout` of a first batch, and of a member that is known to be blocked.
 pub(super) const PATIENT: &str = "100ms";
 
-/// The `lock_timeout` while a batch is split. It is short, since each part may be blocked, and the other callers wait for them all.
-pub(super) const IMPATIENT: &str = "2ms";
+/// The `lock_timeout` while a batch is split. Each part may be blocked, and the other callers wait for them all. It still outlasts a flush.
+pub(super) const IMPATIENT: &str = "20ms";
 
 /// A member's row, or `None` if its batch was rolled back.
 type Answer = Result<Option<Row>, StoreError>;

@@ -217,6 +217,11 @@ fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
+/// A value for the setting `lock_timeout`, where 0 would mean no limit.
+fn lock_timeout(time: Duration) -> String {
+    millis(time).clamp(1, i32::MAX.into()).to_string()
+}
+
 fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
     FencingToken::new(fence.unsigned_abs()).filter(|_| lock.fenced)
 }
@@ -268,7 +273,8 @@ impl Store for PostgresStore {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
-            let values: [&(dyn ToSql + Sync); 5] = [&vec![""], &vec![""], &vec![0_i64], &true, &"0"];
+            let values: [&(dyn ToSql + Sync); 5] =
+                [&vec![""], &vec![""], &vec![0_i64], &true, &lock_timeout(lock.timeout)];
             self.pools.query(Purpose::Renewal, &self.queries.renew, &values, lock.timeout).await.map(drop)
         })
     }

@@ -9,11 +9,14 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
-use super::{PostgresStore, millis};
+use super::{PostgresStore, lock_timeout, millis};
 use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
+
+/// A renewal that is alone waits so long for its row, if that is at most half of its timeout. A batch may have the row for a while.
+const LONE_RENEWAL: Duration = Duration::from_millis(250);
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -68,7 +71,8 @@ impl PostgresStore {
         let (keys, tokens) = keys_and_tokens(locks);
         let ttls: Vec<i64> = locks.iter().map(|(_, lock)| millis(lock.ttl)).collect();
         let shared = locks.iter().any(|(_, lock)| lock.mode.is_shared());
-        let lock_timeout = millis(time / 4).clamp(1, i32::MAX.into()).to_string();
+        let at_least = if locks.len() == 1 { LONE_RENEWAL.min(time / 2) } else { Duration::ZERO };
+        let lock_timeout = lock_timeout(at_least.max(time / 4));
         let values: [&(dyn ToSql + Sync); 5] = [&keys, &tokens, &ttls, &shared, &lock_timeout];
         let rows = self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time).await?;
         column(&rows).map(HashSet::from_iter)
