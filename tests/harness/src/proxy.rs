@@ -243,6 +243,7 @@ async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr, JoinHandle
                 match TcpListener::bind(address).await {
                     // A child process has the previous listener until it calls `exec`.
                     Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                        // The pause before the next try.
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     bound => return bound.unwrap(),
