@@ -11,7 +11,6 @@
 )]
 
 mod suite;
-mod admission;
 mod context;
 mod call;
 mod fixture;
@@ -22,6 +21,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use harness::admission;
 use harness::server::Options;
 use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;

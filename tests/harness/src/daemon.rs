@@ -11,9 +11,6 @@ use crate::tied;
 /// Several JVMs may start at once on a busy machine.
 const START: Duration = Duration::from_secs(110);
 
-/// JVMs and API servers start one after the other, or they would starve the tests that are running.
-pub(crate) static HEAVY_START: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 pub struct Daemon {
     program: PathBuf,
     arguments: Vec<String>,

@@ -6,8 +6,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::admission::heavy_start;
 use crate::certificates::Certificates;
-use crate::daemon::{Daemon, HEAVY_START, words};
+use crate::daemon::{Daemon, words};
 use crate::etcd::{self, Etcd};
 use crate::server::free_port;
 
@@ -40,7 +41,7 @@ impl Kubernetes {
     }
 
     pub async fn start_on(etcd: Etcd) -> Kubernetes {
-        let _turn = HEAVY_START.lock().await;
+        let _turn = heavy_start().await;
         let (files, port) = (Certificates::new(), free_port());
         fs::write(files.path("users.csv"), format!("{ADMIN_TOKEN},admin,1,system:masters\n{APP_TOKEN},app,2\n"))
             .unwrap();

@@ -4,6 +4,7 @@
 //! test process itself is killed (see [`tied`]).
 
 pub mod runtime;
+pub mod admission;
 pub mod certificates;
 pub mod cluster;
 pub mod daemon;

@@ -9,7 +9,8 @@ use tokio::sync::Mutex;
 pub use zookeeper_client as client;
 use zookeeper_client::{Client, Error, Stat};
 
-use crate::daemon::{Daemon, HEAVY_START, words};
+use crate::admission::heavy_start;
+use crate::daemon::{Daemon, words};
 use crate::eventually::soon;
 use crate::proxy::Proxy;
 use crate::quorum::Quorum;
@@ -47,7 +48,7 @@ impl Options {
     }
 
     pub async fn start(self) -> ZooKeeper {
-        let _turn = HEAVY_START.lock().await;
+        let _turn = heavy_start().await;
         let folder = tempfile::tempdir().unwrap();
         let ports: Vec<[u16; 3]> = (0..self.members).map(|_| [(); 3].map(|()| free_port())).collect();
         let (mut members, mut links) = (Vec::new(), Vec::new());

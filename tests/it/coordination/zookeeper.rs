@@ -9,10 +9,10 @@ use harness::zookeeper::{JAVA, Options, ZooKeeper, class_path};
 
 use super::*;
 
-/// A server with its default sessions.
+/// The session is long, since its heartbeats queue behind a test's other requests.
 async fn single() -> (ZooKeeper, LockManager) {
-    let server = Options::single("").start().await;
-    let locks = connect(server.url()).await;
+    let server = Options::single("maxSessionTimeout=600000").start().await;
+    let locks = connect(format!("{}?session_timeout=600", server.url())).await;
     (server, locks)
 }
 
@@ -48,7 +48,8 @@ async fn a_failover_loses_nothing() {
 
 #[tokio::test]
 async fn limits_are_errors_that_name_their_fix() {
-    let (server, locks) = single().await;
+    let server = Options::single("").start().await;
+    let locks = connect(server.url()).await;
     let error = locks.lock("k").ttl(36 * TIMEOUT).acquire().await.unwrap_err();
     assert!(
         matches!(&error, LockError::InvalidOption { option: "ttl", reason, .. } if reason.contains("session_timeout")),
@@ -172,6 +173,7 @@ async fn tls_verifies_both_sides() {
          ssl.keyStore.location={own}\nssl.trustStore.location={authority}\nssl.hostnameVerification=false"
     );
     let _server = Options::single(&config).start().await;
+    eventually("the port with TLS", async || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()).await;
     let url = |parameters: String| builder(format!("zookeepers://127.0.0.1:{port}?{parameters}"));
     let locks = url(format!("cacert={authority}&cert={client}&key={key}")).build().await.unwrap();
     release(hold(locks.lock("k")).await).await;
