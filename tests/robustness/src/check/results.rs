@@ -9,6 +9,8 @@ use super::{Promise, Violation, worker};
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
 
+const RETURNED: &str = "was returned";
+
 /// What happened to a key, by the token of the run that it is about.
 struct Act<'a> {
     at: u64,
@@ -23,6 +25,8 @@ struct Run<'a> {
     worker: &'a str,
     /// When its lock was asked for.
     since: u64,
+    /// The end of its lease.
+    until: u64,
 }
 
 /// Returns for how many keys a result was saved, and what is wrong. Of each key it tells the first thing.
@@ -33,7 +37,8 @@ pub(super) fn check(
     failed: &Failed,
 ) -> (usize, Vec<Violation>) {
     let runs = leased.iter().map(|(holder, leased)| {
-        let run = Run { worker: worker(holder), since: leased.since };
+        let until = leased.beliefs.iter().map(|(_, until)| *until).max().unwrap_or(u64::MAX);
+        let run = Run { worker: worker(holder), since: leased.since, until };
         (&*leased.token, run)
     });
     let runs: BTreeMap<&str, Run<'_>> = runs.collect();
@@ -57,7 +62,7 @@ fn acts<'a>(
             What::Got { key, token } => {
                 // A process shares a result among its callers before it's saved. Another process can only have a saved one.
                 let is_shared = runs.get(&**token).is_none_or(|run| process(run.worker) == process(&event.who));
-                (key, token, "was returned", !is_shared)
+                (key, token, RETURNED, !is_shared)
             }
             _ => continue,
         };
@@ -99,11 +104,12 @@ fn wrong(key: &str, acts: &[Act<'_>], runs: &BTreeMap<&str, Run<'_>>, failed: &F
     None
 }
 
-/// Whether the lock of a run was forgotten before another run saved its result. The first run couldn't save its own result then, and only
-/// its process has it.
+/// Whether the lock of a run was forgotten or had expired before another run saved its result. The first run couldn't save its own result
+/// then, and only its process has it.
 fn is_overtaken(key: &str, act: &Act<'_>, saved: &Act<'_>, runs: &BTreeMap<&str, Run<'_>>, failed: &Failed) -> bool {
     let is_forgotten = |run: &Run<'_>| failed.forgetting(key, run.since, saved.at).next().is_some();
-    !act.is_saved && runs.get(act.token).is_some_and(is_forgotten)
+    let is_expired = |run: &Run<'_>| act.what == RETURNED && run.until < saved.at;
+    !act.is_saved && runs.get(act.token).is_some_and(|run| is_forgotten(run) || is_expired(run))
 }
 
 #[cfg(test)]
@@ -172,6 +178,16 @@ mod tests {
         let after = |loss: &str| is_wrong(&format!("{journal}{loss}960000000 2.5 got k b\n"), &holders);
         assert!(after(""));
         assert!(!after("930000000 - lost 930000000 931000000 931000000 * step of the clock\n"));
+    }
+
+    /// The store was away for longer than the ttl. The process still tries to save its result.
+    #[test]
+    fn only_the_process_of_an_expired_run_returns_its_result() {
+        let after = |until: u64, caller: &str| {
+            let run = format!("100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b {until}\n");
+            is_wrong(&format!("{run}960000000 {caller} got k b\n"), "100000000 start 2.5/b x k\n")
+        };
+        assert!(!after(890_000_000, "2.6") && after(890_000_000, "3.5") && after(990_000_000, "2.6"));
     }
 
     #[test]
