@@ -74,8 +74,8 @@ fn terms(candidate: &Child) -> Vec<Term> {
     terms
 }
 
-fn micros(from_now: impl FnOnce() -> Duration) -> u128 {
-    (SystemTime::UNIX_EPOCH.elapsed().unwrap() + from_now()).as_micros()
+fn micros() -> u128 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros()
 }
 
 /// A process that campaigns until its input ends.
@@ -84,16 +84,20 @@ pub(crate) async fn candidate(arguments: &[String]) {
     struct Stopped;
     impl Drop for Stopped {
         fn drop(&mut self) {
-            emit("stopped", micros(Duration::default));
+            emit("stopped", micros());
         }
     }
     let builder = connect_to(&arguments[0], Some(arguments[1].as_str()).filter(|prefix| !prefix.is_empty()));
     let locks = builder.command_timeout(LONG).build().await.unwrap();
     let leading = locks.lock("leader").ttl(SHORT_TTL / 2).fencing_token(true).lead(|lease| async move {
         let _stopped = Stopped;
-        emit("leads", format!("{} {}", lease.fencing_token().unwrap(), micros(Duration::default)));
+        emit("leads", format!("{} {}", lease.fencing_token().unwrap(), micros()));
         while !lease.is_stopping() {
-            emit("valid", micros(|| lease.remaining()));
+            // A pause since the check may have ended the lease. In this order, one in between only shortens the term.
+            let (now, remaining) = (micros(), lease.remaining());
+            if !remaining.is_zero() {
+                emit("valid", now + remaining.as_micros());
+            }
             drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);
         }
     });
