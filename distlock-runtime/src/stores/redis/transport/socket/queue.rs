@@ -239,6 +239,20 @@ mod tests {
         assert_eq!(written(&mut queue), "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v");
     }
 
+    /// Otherwise a member would get another's ttl.
+    #[test]
+    fn members_share_a_batch_only_if_their_common_arguments_are_equal() {
+        let (mut queue, script) = (Queue::default(), Some(script(false)));
+        for (key, common) in [("a", &["30"][..]), ("b", &["300"]), ("c", &[]), ("d", &["30", "1"]), ("e", &["30"])] {
+            let command = Command::new("EVALSHA").arg("one").number(1).arg(key).arg("v");
+            let mut command = common.iter().fold(command, |command, argument| command.arg(argument));
+            command.batch = script;
+            queue.add(&command, channel().0);
+        }
+        let alone = "EVALSHA one 1 b v 300 EVALSHA one 1 c v EVALSHA one 1 d v 30 1";
+        assert_eq!(written(&mut queue), format!("EVAL text 2 a e 1 30 v v {alone}"));
+    }
+
     #[test]
     fn a_failed_member_is_repeated_unless_its_caller_has_gone() {
         let (mut queue, script) = (Queue::default(), Some(script(false)));
