@@ -92,12 +92,9 @@ pub(crate) async fn candidate(arguments: &[String]) {
     let leading = locks.lock("leader").ttl(SHORT_TTL / 2).fencing_token(true).lead(|lease| async move {
         let _stopped = Stopped;
         emit("leads", format!("{} {}", lease.fencing_token().unwrap(), micros()));
-        while !lease.is_stopping() {
-            // A pause since the check may have ended the lease. In this order, one in between only shortens the term.
-            let (now, remaining) = (micros(), lease.remaining());
-            if !remaining.is_zero() {
-                emit("valid", now + remaining.as_micros());
-            }
+        // The clock is read before the check, so that a pause in between only shortens the term.
+        while let (now, false) = (micros(), lease.is_stopping()) {
+            emit("valid", now + lease.remaining().as_micros());
             drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);
         }
     });
