@@ -68,6 +68,10 @@ pub(crate) enum What {
         key: String,
         token: String,
     },
+    /// A lock of an order is released without a result. If the call had one, that is saved or rejected by now.
+    Settled {
+        token: String,
+    },
     /// A caller has got the result of the acquisition with this token.
     Got {
         key: String,
@@ -132,6 +136,7 @@ fn what(text: &str) -> Option<What> {
         "read" => What::Read { register: words.next()?.to_owned() },
         "was" => What::Was(rest.parse().ok()?),
         "saved" => What::Saved { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
+        "settled" => What::Settled { token: rest.to_owned() },
         "got" => What::Got { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
         "count" => What::Count { counter: words.next()?.to_owned() },
         "counted" => What::Counted(rest.parse().ok()?),

@@ -9,8 +9,6 @@ use super::{Promise, Violation, worker};
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
 
-const RETURNED: &str = "was returned";
-
 /// What happened to a key, by the token of the run that it is about.
 struct Act<'a> {
     at: u64,
@@ -18,6 +16,8 @@ struct Act<'a> {
     what: &'static str,
     /// Whether the result of this run was saved by then.
     is_saved: bool,
+    /// Whether another call than the run's own got the result, and began while that was still to be saved.
+    is_pending: bool,
 }
 
 /// The run of a function.
@@ -25,6 +25,8 @@ struct Run<'a> {
     worker: &'a str,
     /// When its lock was asked for.
     since: u64,
+    /// When its body first looked at its lease.
+    began: u64,
     /// The end of its lease.
     until: u64,
 }
@@ -38,7 +40,8 @@ pub(super) fn check(
 ) -> (usize, Vec<Violation>) {
     let runs = leased.iter().map(|(holder, leased)| {
         let until = leased.beliefs.iter().map(|(_, until)| *until).max().unwrap_or(u64::MAX);
-        let run = Run { worker: worker(holder), since: leased.since, until };
+        let began = leased.beliefs.first().map_or(0, |(at, _)| *at);
+        let run = Run { worker: worker(holder), since: leased.since, began, until };
         (&*leased.token, run)
     });
     let runs: BTreeMap<&str, Run<'_>> = runs.collect();
@@ -56,21 +59,34 @@ fn acts<'a>(
     runs: &BTreeMap<&str, Run<'_>>,
 ) -> BTreeMap<&'a str, Vec<Act<'a>>> {
     let mut all: BTreeMap<&str, Vec<Act<'_>>> = BTreeMap::new();
+    // When each worker's current call began, and when each run's result was settled.
+    let (mut called, mut settled) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
     for event in events {
-        let (key, token, what, is_saved) = match &event.what {
-            What::Saved { key, token } => (key, token, "was saved", true),
+        let (key, token, what, is_saved, is_pending) = match &event.what {
+            What::Call(_) => {
+                called.insert(&event.who, event.at);
+                continue;
+            }
+            What::Settled { token } if runs.get(&**token).is_some_and(|run| run.began < event.at) => {
+                settled.entry(token).or_insert(event.at);
+                continue;
+            }
+            What::Saved { key, token } => (key, token, "was saved", true, false),
             What::Got { key, token } => {
+                let (run, called) = (runs.get(&**token), called.get(&*event.who).copied().unwrap_or_default());
+                let is_own = run.is_some_and(|run| run.worker == event.who && called < run.began);
+                let is_pending = !is_own && settled.get(&**token).is_none_or(|at| called <= *at);
                 // A process shares a result among its callers before it's saved. Another process can only have a saved one.
-                let is_shared = runs.get(&**token).is_none_or(|run| process(run.worker) == process(&event.who));
-                (key, token, RETURNED, !is_shared)
+                let is_shared = run.is_none_or(|run| process(run.worker) == process(&event.who));
+                (key, token, "was returned", !is_shared, is_pending)
             }
             _ => continue,
         };
-        all.entry(key).or_default().push(Act { at: event.at, token, what, is_saved });
+        all.entry(key).or_default().push(Act { at: event.at, token, what, is_saved, is_pending });
     }
     for hold in holds {
         if let (Some(acts), Some(leased)) = (all.get_mut(&*hold.key), leased.get(&*hold.token)) {
-            acts.push(Act { at: hold.from, token: &leased.token, what: "began", is_saved: false });
+            acts.push(Act { at: hold.from, token: &leased.token, what: "began", is_saved: false, is_pending: false });
         }
     }
     for acts in all.values_mut() {
@@ -108,7 +124,7 @@ fn wrong(key: &str, acts: &[Act<'_>], runs: &BTreeMap<&str, Run<'_>>, failed: &F
 /// then, and only its process has it.
 fn is_overtaken(key: &str, act: &Act<'_>, saved: &Act<'_>, runs: &BTreeMap<&str, Run<'_>>, failed: &Failed) -> bool {
     let is_forgotten = |run: &Run<'_>| failed.forgetting(key, run.since, saved.at).next().is_some();
-    let is_expired = |run: &Run<'_>| act.what == RETURNED && run.until < saved.at;
+    let is_expired = |run: &Run<'_>| act.is_pending && run.until < saved.at;
     !act.is_saved && runs.get(act.token).is_some_and(|run| is_forgotten(run) || is_expired(run))
 }
 
@@ -188,6 +204,17 @@ mod tests {
             is_wrong(&format!("{run}960000000 {caller} got k b\n"), "100000000 start 2.5/b x k\n")
         };
         assert!(!after(890_000_000, "2.6") && after(890_000_000, "3.5") && after(990_000_000, "2.6"));
+    }
+
+    #[test]
+    fn an_expired_result_is_only_for_further_calls_until_it_is_settled() {
+        let after = |journal: &str| {
+            let run = "90000000 2.5 call pay\n100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b 890000000\n";
+            is_wrong(&format!("{run}{journal}990000000 2.5 got k b\n"), "100000000 start 2.5/b x k\n")
+        };
+        assert!(after(""), "the run's own call has to fail");
+        assert!(!after("960000000 2.5 call pay\n970000000 2 settled b\n"));
+        assert!(after("960000000 2 settled b\n970000000 2.5 call pay\n"));
     }
 
     #[test]

@@ -137,6 +137,9 @@ impl Store for ClientStore {
                 planted.delete(locks).await;
             }
             self.save_without_check(locks).await;
+            for lock in locks.iter().filter(|lock| lock.save.is_none() && lock.key.starts_with("order:")) {
+                self.journal.note(&self.client, &format!("settled {}", lock.token));
+            }
             let answer = |index: usize, released: Result<Released, _>| {
                 self.note(&locks[index], matches!(released, Ok(Released { held: true, .. })));
                 answer(index, released);
