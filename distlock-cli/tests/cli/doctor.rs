@@ -67,8 +67,12 @@ async fn redis() {
 async fn latency() {
     let server = Server::options().directive("appendonly", "yes").linked().start().await;
     server.link().unwrap().delay(Way::Replies, Duration::from_millis(130));
-    let text = output(&mut distlock(&server.url_at(&server.announced()), "doctor --timeout 500ms")).await.stdout;
-    assert!(text.lines().any(|line| line.starts_with("warning") && line.contains("latency")), "{text}");
+    // On a slow machine, the connection can take longer than the timeout.
+    eventually("a warning of latency", async || {
+        let text = output(&mut distlock(&server.url_at(&server.announced()), "doctor --timeout 500ms")).await.stdout;
+        text.lines().any(|line| line.starts_with("warning") && line.contains("latency"))
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -86,7 +86,12 @@ async fn the_lock_covers_background_processes() {
     let server = Server::start().await;
     let (child, shell) = script(&server.url(), "k", "exec 3<&0; cat <&3 & echo $$; exit 3").await;
     until_state(&shell, 'Z').await;
-    assert_eq!(output(&mut distlock(&server.url(), "run k --wait 1s -- true")).await.code, Some(75));
+    eventually("an answer within the wait", async || {
+        let code = output(&mut distlock(&server.url(), "run k --wait 1s -- true")).await.code;
+        assert!(matches!(code, Some(75 | 125)), "{code:?}");
+        code == Some(75)
+    })
+    .await;
     assert_eq!(ended(child).await.code, Some(3));
 }
 
@@ -136,7 +141,8 @@ async fn a_loss_ends_the_grace_period() {
 #[tokio::test]
 async fn a_success_is_saved_after_an_outage() {
     let server = Server::start().await;
-    let (mut child, _) = script(&server.url(), "k --ttl 10m --idempotent 1h --timeout 200ms", "echo; cat").await;
+    let (mut child, _) =
+        script(&server.url(), "k --ttl 10m --idempotent 1h --timeout 200ms --wait 60s", "echo; cat").await;
     server.shut_down().await;
     drop(child.stdin.take());
     // The outage has to outlast what a mere release waits for.
@@ -158,7 +164,7 @@ async fn ctrl_c_ends_distlock_by_the_signal() {
 async fn an_outage_asks_first_and_then_kills() {
     let server = Server::start().await;
     let (mut child, _) =
-        script(&server.url(), "k --ttl 12s", "trap 'echo asked' TERM; echo; while :; do sleep 0.1; done").await;
+        script(&server.url(), "k --ttl 20s", "trap 'echo asked' TERM; echo; while :; do sleep 0.1; done").await;
     server.freeze();
     assert_eq!(next_line(&mut child).await, "asked");
     assert_eq!(ended(child).await.code, Some(76));

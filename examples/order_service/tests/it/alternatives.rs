@@ -76,7 +76,7 @@ async fn stock_is_never_oversold_on_postgres_and_redis() {
 async fn a_new_number_waits_for_who_reserves() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("--wait 1s").await;
-    let locks = distlock::LockManager::connect(&world.redis().url()).await.unwrap();
+    let locks = world.redis().locks().await;
     let guard = locks.lock(format!("stock:{SKU}")).acquire().await.unwrap();
     let refused = customer.post("/stock", &json!({ "sku": SKU, "count": 10 })).await;
     assert!(refused.body["kind"] == "busy" || refused.body["kind"] == "lock", "{refused:?}");

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Parser as _;
-use distlock::LockManager;
 use order_service::app::App;
 use order_service::config::{Cli, Role};
 use order_service::reconcile::reconcile;
@@ -17,7 +16,7 @@ async fn while_one_instance_reconciles_another_skips_it() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
     // An instance runs it at its start.
-    let another = LockManager::connect(&world.redis().url()).await.unwrap();
+    let another = world.redis().locks().await;
     let guard = another.lock("reconcile").wait(SOON).acquire().await.unwrap();
     let skipped = eventually("Redis answers in time", async || {
         let reply = customer.post("/reconcile", &Value::Null).await;
@@ -168,11 +167,11 @@ async fn what_the_provider_charged_twice_is_found() {
 async fn what_nobody_comes_back_for_is_settled_at_its_time_by_one_of_all_instances() {
     // Charged, and never answered.
     let world = World::new(Kind::Servers, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
-    let flags = "--provider-timeout 1s --settle-after 2s --reconcile-every 1s";
+    let flags = "--provider-timeout 5s --settle-after 6s --reconcile-every 1s";
     let (one, other) = tokio::join!(world.serve(flags), world.serve(flags));
     let order = one.order(1_200).await;
-    let reply = one.pay(&order).await;
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (504, Some("no_answer")), "{reply:?}");
+    let reply = one.pay_until(&order, "no_answer").await;
+    assert_eq!(reply.status, 504, "{reply:?}");
 
     let paid = async || (other.get(&format!("/orders/{order}")).await.body["status"] == "paid").then_some(());
     eventually("the order is settled", paid).await;

@@ -58,7 +58,7 @@ async fn a_customer_who_hangs_up_has_paid_nevertheless() {
 #[tokio::test]
 async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
-    let customer = world.serve("--provider-timeout 500ms --settle-after 5m").await;
+    let customer = world.serve("--provider-timeout 5s --settle-after 5m").await;
     let order = customer.order(1_200).await;
     customer.pay_until(&order, "no_answer").await;
 

@@ -3,6 +3,7 @@
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
 
+use distlock::LockManager;
 use redis::AsyncConnectionConfig;
 use redis::aio::MultiplexedConnection;
 
@@ -29,6 +30,11 @@ impl Redis {
 
     pub(crate) fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// A lock manager for the test itself, with timeouts that a slow machine doesn't reach.
+    pub(crate) async fn locks(&self) -> LockManager {
+        LockManager::builder().url(self.url()).connect_timeout(SOON).command_timeout(SOON).build().await.unwrap()
     }
 
     pub(crate) fn go_down(&self) {
