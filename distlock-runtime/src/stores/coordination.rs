@@ -19,7 +19,7 @@ mod wait;
 mod held;
 mod fencing;
 mod operator;
-mod ledger;
+mod registry;
 mod expiry;
 mod rules;
 mod service;

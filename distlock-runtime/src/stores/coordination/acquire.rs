@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_millis(500);
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
         let acquired = self.acquire_or_undo(locks).await;
-        let is_unsettled = || locks.iter().any(|lock| self.ledger.get(lock).is_some());
+        let is_unsettled = || locks.iter().any(|lock| self.registry.get(lock).is_some());
         match acquired {
             Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: is_unsettled(), ..refusal })),
             Err(error) if is_unsettled() => Err(error.after_unanswered()),
@@ -48,7 +48,7 @@ impl<S: Service> CoordinatedStore<S> {
             },
         };
         let has_reservation =
-            |lock| self.ledger.get(lock).and_then(|record| record.node).is_some_and(|node| node.entry.waits());
+            |lock| self.registry.get(lock).and_then(|record| record.node).is_some_and(|node| node.entry.waits());
         let reserves = matches!(answer, Ok(Acquired::Refused(_))) && locks.iter().any(has_reservation);
         // After a result, nobody releases what is left.
         let undone = if matches!(answer, Ok(Acquired::Done(_))) { locks.iter().collect() } else { granted };
@@ -72,11 +72,11 @@ impl<S: Service> CoordinatedStore<S> {
     /// Gives a key back. Beside a reservation it becomes one too, or readers would keep the keys busy in turn.
     async fn undo(&self, lock: &Lock<'_>, reserves: bool) -> Reply<()> {
         let lock = &Lock { save: None, ..*lock };
-        let node = self.ledger.get(lock).and_then(|record| record.node).filter(|_| reserves);
+        let node = self.registry.get(lock).and_then(|record| record.node).filter(|_| reserves);
         if let (Some(node), Stay::Reserving(entry)) = (node, stay(lock)) {
-            self.ledger.change(lock, |record| record.is_granted = false);
+            self.registry.change(lock, |record| record.is_granted = false);
             if let Some(node) = self.service.update(lock, &node, &entry).await? {
-                self.ledger.change(lock, |record| record.wrote(node));
+                self.registry.change(lock, |record| record.wrote(node));
                 return Ok(());
             }
         }

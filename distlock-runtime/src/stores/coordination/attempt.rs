@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use super::ledger::Record;
+use super::registry::Record;
 use super::{CoordinatedStore, Entry, First, Node, Reply, Service, State, View, rules};
 use crate::clock::Time;
 use crate::store::{Lock, Refusal, StoreError};
@@ -41,13 +41,13 @@ enum Step {
 impl<S: Service> CoordinatedStore<S> {
     /// # Cancel safety
     ///
-    /// The ledger knows what a dropped attempt may have left.
+    /// The registry knows what a dropped attempt may have left.
     pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &Stay) -> Reply<Outcome> {
         let lock = &Lock { save: None, ..*lock };
-        let known = self.ledger.begin(lock);
+        let known = self.registry.begin(lock);
         let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, Stay::Waiting(_));
         let outcome = self.decide(lock, stay, is_new).await;
-        self.ledger.end(lock);
+        self.registry.end(lock);
         outcome
     }
 
@@ -73,7 +73,7 @@ impl<S: Service> CoordinatedStore<S> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
         let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
         let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
-        self.ledger.change(lock, |record| record.found(own));
+        self.registry.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
             return self.leave(lock, own, Outcome::Done(result)).await;
         }
@@ -118,10 +118,10 @@ impl<S: Service> CoordinatedStore<S> {
     /// Gives a refused caller a position, or keeps it.
     async fn stay(&self, lock: &Lock<'_>, own: Option<&Node>, entry: &Entry, view: &View, end: Outcome) -> Reply<Step> {
         let Some(node) = own else { return self.append(lock, entry, view).await };
-        let age = self.ledger.get(lock).map(|record| Time::now().saturating_since(record.written));
+        let age = self.registry.get(lock).map(|record| Time::now().saturating_since(record.written));
         if node.entry != *entry || age.is_none_or(|age| age > node.entry.ttl / 4) {
             let Some(node) = self.service.update(lock, node, entry).await? else { return self.read_again(lock).await };
-            self.ledger.change(lock, |record| record.wrote(node));
+            self.registry.change(lock, |record| record.wrote(node));
         }
         Ok(Step::End(end))
     }
@@ -131,7 +131,7 @@ impl<S: Service> CoordinatedStore<S> {
             if !self.service.remove(lock, node).await? {
                 return self.read_again(lock).await;
             }
-            self.ledger.change(lock, Record::has_no_node);
+            self.registry.change(lock, Record::has_no_node);
         }
         Ok(Step::End(end))
     }
@@ -139,7 +139,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<Step> {
         let (is_created, view) = self.create(lock, self.service.append(lock, entry, seen)).await?;
         if let Some(node) = view.nodes.iter().find(|node| node.entry.is_of(lock)) {
-            self.ledger.change(lock, |record| record.wrote(node.clone()));
+            self.registry.change(lock, |record| record.wrote(node.clone()));
         }
         Ok(Step::Again(view, is_created && !entry.waits()))
     }
@@ -150,16 +150,16 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Sends a request that creates a node. The caller is in doubt until the answer comes.
     async fn create<T>(&self, lock: &Lock<'_>, request: impl Future<Output = Reply<T>>) -> Reply<T> {
-        let doubt = self.ledger.creating(lock, |used| self.service.charge(lock.key, used))?;
+        let doubt = self.registry.creating(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
-            self.ledger.change(lock, |record| record.doubt = doubt);
+            self.registry.change(lock, |record| record.doubt = doubt);
         }
         answer
     }
 
     fn grant(&self, lock: &Lock<'_>, node: Node, contended: bool) -> Outcome {
-        self.ledger.change(lock, |record| {
+        self.registry.change(lock, |record| {
             record.wrote(node);
             record.is_granted = true;
         });

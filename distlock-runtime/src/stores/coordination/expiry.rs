@@ -24,12 +24,12 @@ pub(super) struct Observations(Mutex<HashMap<String, Observed>>);
 
 struct Observed {
     /// By name and revision.
-    nodes: HashMap<(String, i64), Sighting>,
+    nodes: HashMap<(String, i64), Observation>,
     until: Time,
 }
 
 #[derive(Clone, Copy)]
-struct Sighting {
+struct Observation {
     first: Time,
     /// When the node was first seen to be admitted.
     turn: Option<Time>,
@@ -47,10 +47,10 @@ impl Observations {
         let mut remaining = Vec::with_capacity(nodes.len());
         for (position, node) in nodes.iter().enumerate() {
             let id = (node.name.clone(), node.revision);
-            let mut sighting = known.get(&id).copied().unwrap_or(Sighting { first: now, turn: None });
-            sighting.turn = sighting.turn.or((position < admitted).then_some(now));
-            remaining.push(sighting.remaining(node, now));
-            observed.nodes.insert(id, sighting);
+            let mut observation = known.get(&id).copied().unwrap_or(Observation { first: now, turn: None });
+            observation.turn = observation.turn.or((position < admitted).then_some(now));
+            remaining.push(observation.remaining(node, now));
+            observed.nodes.insert(id, observation);
         }
         if by_key.len() < MOST_KEYS {
             by_key.insert(key.to_owned(), observed);
@@ -67,7 +67,7 @@ impl Observations {
     }
 }
 
-impl Sighting {
+impl Observation {
     fn remaining(self, node: &Node, now: Time) -> Duration {
         let unchanged = node.entry.ttl.saturating_sub(now.saturating_since(self.first).max(node.age));
         match (node.entry.state, self.turn) {

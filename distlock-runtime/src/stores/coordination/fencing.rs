@@ -19,7 +19,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Returns `None` if the lock isn't held.
     pub(super) async fn mint(&self, lock: &Lock<'_>) -> Reply<Option<FencingToken>> {
         let lock = &Lock { save: None, ..*lock };
-        let Some(revision) = self.ledger.get(lock).and_then(|record| Some(record.granted()?.revision)) else {
+        let Some(revision) = self.registry.get(lock).and_then(|record| Some(record.granted()?.revision)) else {
             return Ok(None);
         };
         let lowest = unix_micros().cast_signed().saturating_sub(STEP.saturating_mul(revision));

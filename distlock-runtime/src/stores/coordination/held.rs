@@ -3,7 +3,7 @@
 use futures_util::future::try_join_all;
 
 use super::attempt::{Outcome, ROUNDS, Stay, races};
-use super::ledger::Record;
+use super::registry::Record;
 use super::{CoordinatedStore, Node, Reply, Service};
 use crate::clock::Time;
 use crate::store::{Lock, LockMode, Released, Renewed, StoreError};
@@ -24,9 +24,11 @@ impl<S: Service> CoordinatedStore<S> {
     /// Writes a holder's node again. Returns `None` if it is gone: another node with the same token is no substitute. A revoked
     /// node stays revoked, and is left alone unless the caller `must_write`.
     pub(super) async fn rewrite(&self, lock: &Lock<'_>, must_write: bool) -> Reply<Option<Node>> {
-        let Some(granted) = self.ledger.get(lock).and_then(|record| record.granted().cloned()) else { return Ok(None) };
+        let Some(granted) = self.registry.get(lock).and_then(|record| record.granted().cloned()) else {
+            return Ok(None);
+        };
         let renewed = self.rewrite_node(lock, granted.clone(), must_write).await?;
-        self.ledger.change(lock, |record| record.renewed(&granted, renewed.clone()));
+        self.registry.change(lock, |record| record.renewed(&granted, renewed.clone()));
         Ok(renewed)
     }
 
@@ -38,7 +40,8 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(Some(node));
             }
             // The write may arrive long before its answer. Meanwhile the node must not be cleaned up as expired.
-            self.ledger.change(lock, |record| record.needed = record.needed.max(Time::now().saturating_add(lock.ttl)));
+            self.registry
+                .change(lock, |record| record.needed = record.needed.max(Time::now().saturating_add(lock.ttl)));
             if let Some(node) = self.service.update(lock, &node, &node.entry.renewed(lock)).await? {
                 return Ok(Some(node));
             }
@@ -50,7 +53,7 @@ impl<S: Service> CoordinatedStore<S> {
 
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Reply<Released> {
         self.keep_for_result(lock);
-        let record = self.ledger.get(lock).unwrap_or_default();
+        let record = self.registry.get(lock).unwrap_or_default();
         let held = match &record.node {
             None if record.doubt.is_none() => false,
             Some(node) if record.doubt.is_none() && self.remove_own(lock, node, &record).await? => {
@@ -59,7 +62,7 @@ impl<S: Service> CoordinatedStore<S> {
             _ => Box::pin(self.remove_all(lock, &record)).await?,
         };
         let settled = record.doubt.is_none_or(|since| self.service.is_settled(since));
-        self.ledger.remove_if(lock, |record| {
+        self.registry.remove_if(lock, |record| {
             record.has_no_node();
             record.needed = record.needed.min(Time::now().saturating_add(lock.ttl));
             settled
@@ -123,7 +126,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// A node stays while its result is unsaved, because it keeps others from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save {
-            self.ledger.change(lock, |record| record.needed = Time::now().saturating_add(save.keep));
+            self.registry.change(lock, |record| record.needed = Time::now().saturating_add(save.keep));
         }
     }
 }

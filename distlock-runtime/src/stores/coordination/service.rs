@@ -120,7 +120,7 @@ pub(crate) struct View {
     pub(crate) nodes: Vec<Node>,
     pub(crate) result: Option<String>,
     /// Set if the key has an object beside its nodes: a parent znode, or a Lease. For a Lease, this is its version.
-    pub(crate) shell: Option<i64>,
+    pub(crate) container: Option<i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -136,8 +136,8 @@ pub(crate) struct Node {
     pub(crate) session: i64,
     /// For how long the node has been unchanged at least, if the server tells.
     pub(crate) age: Duration,
-    /// Whether the key's shell goes with this node.
-    pub(crate) owns_shell: bool,
+    /// Whether the key's container goes with this node.
+    pub(crate) owns_container: bool,
 }
 
 /// What is added to a revision to make a fencing token.
@@ -158,7 +158,16 @@ impl Base {
 
 impl Node {
     pub(crate) fn new(name: String, entry: Entry, created: i64, revision: i64) -> Node {
-        Node { name, entry, created, revision, version: revision, session: 0, age: Duration::ZERO, owns_shell: false }
+        Node {
+            name,
+            entry,
+            created,
+            revision,
+            version: revision,
+            session: 0,
+            age: Duration::ZERO,
+            owns_container: false,
+        }
     }
 
     pub(super) fn is_same(&self, other: &Node) -> bool {

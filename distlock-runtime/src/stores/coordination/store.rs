@@ -8,7 +8,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::sleep;
 
 use super::expiry::Observations;
-use super::ledger::{Ledger, Record};
+use super::registry::{Record, Registry};
 use super::{Reply, Service};
 use crate::FencingToken;
 use crate::clock::Time;
@@ -26,15 +26,15 @@ const PROBE: Duration = Duration::from_secs(1);
 
 pub(crate) struct CoordinatedStore<S> {
     pub(super) service: S,
-    pub(super) ledger: Ledger,
+    pub(super) registry: Registry,
     pub(super) observations: Observations,
     pub(super) waiters: Gauge,
 }
 
 impl<S: Service> CoordinatedStore<S> {
     pub(crate) fn new(service: S) -> CoordinatedStore<S> {
-        let (ledger, observations, waiters) = Default::default();
-        CoordinatedStore { service, ledger, observations, waiters }
+        let (registry, observations, waiters) = Default::default();
+        CoordinatedStore { service, registry, observations, waiters }
     }
 
     fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
@@ -50,14 +50,14 @@ impl<S: Service> CoordinatedStore<S> {
         loop {
             sleep(TICK).await;
             let is_lost = |record: &Record| record.granted().is_some_and(|node| self.service.is_orphaned(node));
-            for (key, token, _) in self.ledger.select(is_lost) {
-                self.ledger
+            for (key, token, _) in self.registry.select(is_lost) {
+                self.registry
                     .change(&Lock::new(&key, &token, Duration::ZERO), |record| record.is_granted &= !is_lost(record));
                 lost(&token);
             }
             let now = Time::now();
             self.observations.forget_old(now);
-            let expired = self.ledger.select(|record| record.is_expired(now));
+            let expired = self.registry.select(|record| record.is_expired(now));
             // One request finds out whether the store is up.
             let (first, rest) = expired.split_at(expired.len().min(1));
             for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
@@ -74,9 +74,9 @@ impl<S: Service> CoordinatedStore<S> {
         let lock = &Lock { timeout: *timeout, ..Lock::new(key, token, Duration::ZERO) };
         let nodes = self.nodes_of(lock).await?;
         // An attempt that begins after this check changes the node before it relies on it.
-        if self.ledger.get(lock).is_some_and(|record| record.is_expired(Time::now())) {
+        if self.registry.get(lock).is_some_and(|record| record.is_expired(Time::now())) {
             let removed = try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
-            self.ledger.remove_if(lock, |record| !removed.contains(&false) && record.is_expired(Time::now()));
+            self.registry.remove_if(lock, |record| !removed.contains(&false) && record.is_expired(Time::now()));
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn probe_while_waiting(&self) {
         loop {
             sleep(PROBE).await;
-            if let Some(timeout) = self.ledger.timeout_of_a_waiter() {
+            if let Some(timeout) = self.registry.timeout_of_a_waiter() {
                 drop(self.service.base(timeout).await);
             }
         }

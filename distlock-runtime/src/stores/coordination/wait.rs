@@ -63,7 +63,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
-        let node = self.ledger.get(lock).and_then(|record| record.node);
+        let node = self.registry.get(lock).and_then(|record| record.node);
         node.map(|node| node.entry.ttl / 3).unwrap_or_default()
     }
 }

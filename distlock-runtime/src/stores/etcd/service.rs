@@ -201,7 +201,7 @@ fn view(mut answer: TxnAnswer, first: usize) -> View {
     let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
     nodes.sort_by_key(|node| node.created);
     let result = answer.take_range(first + 1).pop().map(|result| String::from_utf8_lossy(&result.value).into_owned());
-    View { nodes, result, shell: None }
+    View { nodes, result, container: None }
 }
 
 fn node(found: &KeyValue) -> Node {

@@ -74,7 +74,7 @@ pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
     let (version, text) = (version(lease)?, |path| lease.pointer(path).and_then(Value::as_str).unwrap_or_default());
     let holder = text("/spec/holderIdentity");
     if holder.is_empty() {
-        return Ok(View { shell: Some(version), ..View::default() });
+        return Ok(View { container: Some(version), ..View::default() });
     }
     // Another client that takes the Lease over leaves our annotation.
     let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
@@ -89,9 +89,9 @@ pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
     let mut uid = DefaultHasher::new();
     text("/metadata/uid").hash(&mut uid);
     let node = Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), version);
-    let owns_shell = text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock";
-    let node = Node { age: age(lease, date).unwrap_or_default(), owns_shell, ..node };
-    Ok(View { nodes: vec![node], result: None, shell: Some(version) })
+    let owns_container = text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock";
+    let node = Node { age: age(lease, date).unwrap_or_default(), owns_container, ..node };
+    Ok(View { nodes: vec![node], result: None, container: Some(version) })
 }
 
 fn millis(time: &str) -> Option<u64> {

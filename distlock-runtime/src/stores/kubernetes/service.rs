@@ -108,7 +108,7 @@ impl Service for Kubernetes {
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let (name, fields) =
-            (seen.shell.map(|_| lease::name(lock.key)), lease::held(lock.key, entry, seen.shell, true));
+            (seen.container.map(|_| lease::name(lock.key)), lease::held(lock.key, entry, seen.container, true));
         match self.write(name.as_deref(), fields, lock.timeout).await? {
             Some(view) => Ok((true, view)),
             None => Ok((false, self.read(lock).await?)),
@@ -121,7 +121,7 @@ impl Service for Kubernetes {
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
-        if !node.owns_shell {
+        if !node.owns_container {
             return Ok(self.write(Some(&node.name), lease::freed(node.version), lock.timeout).await?.is_some());
         }
         let options = json!({ "preconditions": { "resourceVersion": node.version.to_string() } });

@@ -29,7 +29,7 @@ impl Nodes<'_> {
         if let Some(synced) = synced {
             synced.await?;
         }
-        let (children, shell) = match listed.await {
+        let (children, container) = match listed.await {
             Err(Error::NoNode) => (Vec::new(), None),
             children => (children?, Some(0)),
         };
@@ -43,14 +43,14 @@ impl Nodes<'_> {
             let (data, stat) = found?;
             let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
             Some(Node {
-                owns_shell: children.len() == 1,
+                owns_container: children.len() == 1,
                 ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
             })
         };
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
         // That is the order of the sequence numbers, until these overflow.
         nodes.sort_by_key(|node| node.created);
-        Ok(View { nodes, result, shell })
+        Ok(View { nodes, result, container })
     }
 
     /// Whether the server knows of a result, expired or not.
@@ -94,7 +94,7 @@ impl Nodes<'_> {
                     session: session.client.session_id().0,
                     ..node(path.clone(), entry.clone(), stat)
                 };
-                Ok(Some(Node { owns_shell: true, ..node }))
+                Ok(Some(Node { owns_container: true, ..node }))
             }
             Ok(_) => Err(unexpected()),
             Err(OperationFailed { index: 0, source: Error::NodeExists }) => Ok(None),
@@ -122,7 +122,7 @@ impl Nodes<'_> {
     /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns `None` if the node has changed.
     pub(super) async fn change(&self, node: &Node, entry: Option<&Entry>) -> Result<Option<Node>, Error> {
         let (folder, _) = self.layout.result(self.lock.key);
-        let (mut has_result, mut deletes_parent) = (false, node.owns_shell && entry.is_none());
+        let (mut has_result, mut deletes_parent) = (false, node.owns_container && entry.is_none());
         for _ in 0..FORMS {
             match self.commit_change(node, entry, has_result, deletes_parent)?.await {
                 Ok(answers) => return Ok(Some(self.changed(node, entry, answers.first()))),
@@ -176,7 +176,7 @@ impl Nodes<'_> {
     fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {
         let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else { return old.clone() };
         self.session.wrote(stat);
-        Node { owns_shell: old.owns_shell, ..node(old.name.clone(), entry.clone(), stat) }
+        Node { owns_container: old.owns_container, ..node(old.name.clone(), entry.clone(), stat) }
     }
 }
 

@@ -142,7 +142,7 @@ impl Service for ZooKeeper {
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let connection = self.connection(lock.timeout).await?;
         let nodes = self.nodes(&connection, lock);
-        write(&connection, lock, Some(entry), nodes.append(entry, seen.shell.is_some())).await?;
+        write(&connection, lock, Some(entry), nodes.append(entry, seen.container.is_some())).await?;
         let view = send(&connection, lock.timeout, nodes.read(true)).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }

@@ -9,7 +9,7 @@ use crate::clock::Time;
 use crate::store::Lock;
 
 #[derive(Default)]
-pub(super) struct Ledger(Mutex<State>);
+pub(super) struct Registry(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -68,7 +68,7 @@ impl Record {
     }
 }
 
-impl Ledger {
+impl Registry {
     pub(super) fn get(&self, lock: &Lock<'_>) -> Option<Record> {
         self.state().records.get(&id(lock)).cloned()
     }
