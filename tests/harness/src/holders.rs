@@ -1,15 +1,11 @@
-//! The log of holders: one file that all processes append to, and the check that nobody held a key beside others who
-//! exclude it: a writer beside anyone, or one too many beside those with permits.
+//! The log of holders: one file that all processes append to, so that a checker can find overlapping holders.
 //!
 //! Each line is one write to a file opened with `O_APPEND`, so lines are never mixed, and carries a `CLOCK_MONOTONIC`
 //! stamp, which is the same clock for all processes of a machine. A body writes `start` as its first step, `step` at
 //! each further one, and `end` when it is dropped. Behind that stand its token, what it is ([`Kind`]) and its key.
 //!
-//! What counts as holding is what a body *did*: the time from its first to its last act. For a body that ends or is
-//! stopped while its process runs, `end` is an act too. Not so for a process that was itself stopped: its body can be
-//! dropped only when it is continued, long after another has the lock, and that is right as long as it does nothing in
-//! between ([`Until::LastStep`]). A killed process writes nothing more, so its interval ends at the last line that it
-//! wrote: it can't have acted later, but for the few milliseconds to the step that it didn't come to.
+//! A body holds its key from its first to its last step. `end` doesn't count: a paused process drops its body only when it
+//! resumes, long after another has the lock, which is right as long as the body does nothing in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -163,15 +159,6 @@ impl<F: Future> Future for NotingPolls<F> {
     }
 }
 
-/// What ends the time for which a body held its key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Until {
-    /// Its last line of any kind: for processes that are never stopped.
-    Dropped,
-    /// The last thing it did: for processes that are.
-    LastStep,
-}
-
 /// The time for which one token held its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold {
@@ -185,7 +172,7 @@ pub struct Hold {
 }
 
 /// Reads a log into holds, in order of their beginnings.
-pub fn holds(log: &str, until: Until) -> Vec<Hold> {
+pub fn holds(log: &str) -> Vec<Hold> {
     let mut holds: BTreeMap<&str, Hold> = BTreeMap::new();
     for line in log.lines() {
         let [stamp, what, token, kind, key] = line.splitn(5, ' ').collect::<Vec<_>>()[..] else {
@@ -203,8 +190,8 @@ pub fn holds(log: &str, until: Until) -> Vec<Hold> {
         });
         let counts = match what {
             "start" | "step" => true,
-            "end" => until == Until::Dropped,
-            "interrupted" => false,
+            // A paused process drops its body late.
+            "end" | "interrupted" => false,
             _ => panic!("not an act: `{line}`"),
         };
         hold.steps += usize::from(what == "step");
@@ -220,114 +207,27 @@ pub fn holds(log: &str, until: Until) -> Vec<Hold> {
     holds
 }
 
-/// The first holds of one key that were held at once and must not be. It tests the reading of logs.
-#[cfg(test)]
-fn overlap(holds: &[Hold]) -> Option<Vec<&Hold>> {
-    let mut at_once: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
-    for hold in holds {
-        let together = at_once.entry(&hold.key).or_default();
-        together.retain(|before| hold.from <= before.to);
-        together.push(hold);
-        let kinds: Vec<Kind> = together.iter().map(|hold| hold.kind).collect();
-        if !Kind::go_together(&kinds) {
-            return at_once.remove(hold.key.as_str());
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn found(log: &str, until: Until) -> bool {
-        overlap(&holds(log, until)).is_some()
+    #[test]
+    fn a_hold_lasts_from_its_start_to_its_last_step() {
+        let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
+        let holds = holds(log);
+        let found: Vec<_> = holds.iter().map(|hold| (&*hold.token, hold.from, hold.to, hold.interrupted)).collect();
+        assert_eq!(found, [("a", 1, 3, 1), ("b", 6, 6, 0)]);
     }
 
     #[test]
-    fn one_after_the_other_is_no_overlap() {
-        assert!(!found("1 start a x k\n5 end a x k\n6 start b x k\n9 end b x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn a_start_before_the_end_of_another_is_an_overlap() {
-        assert!(found("1 start a x k\n6 start b x k\n7 end a x k\n9 end b x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn an_overlap_is_found_whatever_the_order_of_the_lines() {
-        assert!(found("6 start b x k\n9 end b x k\n1 start a x k\n7 end a x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn an_overlap_is_found_past_a_short_hold_in_between() {
-        assert!(found("1 start a x k\n2 start b x j\n3 end b x j\n4 start c x k\n9 end a x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn different_keys_may_be_held_at_once() {
-        assert!(!found("1 start a x k\n2 start b x j\n3 end a x k\n4 end b x j\n", Until::Dropped));
-    }
-
-    #[test]
-    fn readers_go_together_and_not_with_anybody_else() {
-        let two = |one: &str, other: &str| {
-            found(
-                &format!("1 start a {one} k\n2 start b {other} k\n3 end a {one} k\n4 end b {other} k\n"),
-                Until::Dropped,
-            )
-        };
-        assert!(!two("r", "r"));
-        for (one, other) in [("r", "x"), ("x", "r"), ("r", "p9"), ("p9", "r"), ("p9", "x"), ("x", "p9")] {
-            assert!(two(one, other), "{one} and {other}");
+    fn only_readers_or_the_smallest_number_of_permits_go_together() {
+        let go_together =
+            |kinds: &str| Kind::go_together(&kinds.split(' ').map(|kind| kind.parse().unwrap()).collect::<Vec<_>>());
+        for kinds in ["x", "r r", "p2 p2", "p3 p3 p3"] {
+            assert!(go_together(kinds), "{kinds}");
         }
-    }
-
-    #[test]
-    fn a_writer_between_readers_is_an_overlap_with_each_that_goes_on() {
-        assert!(found(
-            "1 start a r k\n2 start b r k\n3 end b r k\n4 start c x k\n5 end c x k\n6 end a r k\n",
-            Until::Dropped
-        ));
-        assert!(!found("1 start a r k\n2 start b r k\n3 end b r k\n4 end a r k\n5 start c x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn of_those_with_permits_the_smallest_number_may_hold() {
-        let three = |second: &str| {
-            format!(
-                "1 start a p3 k\n2 start b {second} k\n3 start c p3 k\n4 end a p3 k\n5 end b {second} k\n6 end c p3 k\n"
-            )
-        };
-        assert!(!found(&three("p3"), Until::Dropped));
-        assert!(found(&three("p2"), Until::Dropped));
-        let log = "1 start a p2 k\n2 start b p2 k\n3 end a p2 k\n4 start c p2 k\n5 end b p2 k\n6 end c p2 k\n";
-        assert!(!found(log, Until::Dropped));
-    }
-
-    #[test]
-    fn a_step_after_anothers_start_is_an_overlap_for_stopped_processes_too() {
-        assert!(found("1 start a x k\n6 start b x k\n7 step a x k\n", Until::LastStep));
-    }
-
-    #[test]
-    fn a_stopped_process_may_drop_its_body_late_but_only_where_the_test_says_so() {
-        let log = "1 start a x k\n2 step a x k\n6 start b x k\n7 end a x k\n";
-        assert!(!found(log, Until::LastStep));
-        assert!(found(log, Until::Dropped));
-    }
-
-    #[test]
-    fn a_killed_process_holds_until_its_last_line() {
-        assert!(!found("1 start a x k\n2 step a x k\n6 start b x k\n", Until::Dropped));
-        assert!(found("1 start a x k\n7 step a x k\n6 start b x k\n", Until::Dropped));
-    }
-
-    #[test]
-    fn a_step_interrupted_between_the_look_at_the_lease_and_the_act_does_not_count() {
-        let log = "1 start a x k\n6 start b x k\n7 interrupted a x k\n";
-        assert!(!found(log, Until::LastStep));
-        assert_eq!(holds(log, Until::LastStep)[0].interrupted, 1);
-        assert!(!found("1 start a x k\n2 interrupted b x k\n3 step a x k\n4 end b x k\n", Until::LastStep));
+        for kinds in ["x x", "r x", "x r", "r p9", "p9 r", "p9 x", "x p9", "p3 p2 p3"] {
+            assert!(!go_together(kinds), "{kinds}");
+        }
     }
 }

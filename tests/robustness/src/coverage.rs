@@ -178,13 +178,13 @@ fn client(hold: &Hold) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::{Until, holds};
+    use harness::holders::holds;
 
     use super::*;
     use crate::history::read;
 
     fn seen(what: &str, journal: &str, log: &str) -> usize {
-        Coverage::of(&read(journal), &holds(log, Until::LastStep), false).0[what]
+        Coverage::of(&read(journal), &holds(log), false).0[what]
     }
 
     #[test]

@@ -88,7 +88,7 @@ fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::{Until, holds};
+    use harness::holders::holds;
 
     use super::*;
     use crate::loss::{CONFIRMED_FAILOVER, SAVED, STEP_OF_ONE};
@@ -101,7 +101,7 @@ mod tests {
 
     fn checked_after(why: &str, log: &[(u64, &str)], losses: &[(u64, u64)]) -> (usize, usize) {
         let (log, losses) = (in_nanos(log), losses_of(why, losses));
-        let holds = holds(&log, Until::LastStep);
+        let holds = holds(&log);
         // On its way for 10 ms.
         let leased = |hold: &Hold| {
             let since = hold.from - 10 * MILLI;
@@ -184,7 +184,7 @@ mod tests {
             (300, "step a.1/2 x k"),
             (400, "step b.1/1 x k"),
         ]);
-        let holds = holds(&log, Until::LastStep);
+        let holds = holds(&log);
         let found = |since: u64, losses| {
             let lease = |since| Leased { since, token: String::new(), is_renewed: true, beliefs: Vec::new() };
             let leased = [("a.1/1", 90), ("a.1/2", since), ("b.1/1", 215)].map(|(who, at)| (who, lease(at * MILLI)));

@@ -90,7 +90,7 @@ fn worker(hold: &Hold) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::{Until, holds};
+    use harness::holders::holds;
 
     use super::*;
     use crate::history::read;
@@ -99,7 +99,7 @@ mod tests {
     fn checked(journal: &str, log: &str, losses: &[Loss]) -> (usize, usize) {
         let events = read(journal);
         let failed = Failed { losses: losses.to_vec(), ..Failed::of(&events) };
-        let compared = check(&holds(log, Until::LastStep), &events, &failed);
+        let compared = check(&holds(log), &events, &failed);
         (compared.violations.len(), compared.late)
     }
 

@@ -99,7 +99,7 @@ fn is_forgotten(hold: &Hold, leased: &Leased, at: u64, failed: &Failed) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::{Until, holds};
+    use harness::holders::holds;
 
     use super::*;
     use crate::history::{leased, read};
@@ -109,7 +109,7 @@ mod tests {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
         let events = read(&format!("{begin}{seen}"));
-        !check(&holds(holders, Until::LastStep), &events, &leased(&events), &Failed::of(&events)).0.is_empty()
+        !check(&holds(holders), &events, &leased(&events), &Failed::of(&events)).0.is_empty()
     }
 
     #[test]
@@ -146,8 +146,7 @@ mod tests {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let events =
             read("10 7.1 grant 7.1/1 1\n11 7.1 believes t 800000000\n40 - looked 9\n95000000 - looked 94000000\n");
-        let (violations, compared) =
-            check(&holds(holders, Until::LastStep), &events, &leased(&events), &Failed::of(&events));
+        let (violations, compared) = check(&holds(holders), &events, &leased(&events), &Failed::of(&events));
         assert!(violations.is_empty() && compared == 0);
     }
 }

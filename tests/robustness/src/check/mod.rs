@@ -23,7 +23,7 @@ mod left;
 mod ends;
 mod results;
 
-use harness::holders::{Hold, Until, holds};
+use harness::holders::{Hold, holds};
 
 use crate::history::{Event, What, leased, read};
 use crate::loss::Failed;
@@ -91,7 +91,7 @@ impl Exempt {
 
 /// Checks a journal and a log of holders.
 pub(crate) fn check(journal: &str, holders: &str) -> Checked {
-    let (events, holds) = (read(journal), holds(holders, Until::LastStep));
+    let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
     let (mut violations, excused) = exclusion::check(&holds, &leased, &failed);
     let fences = fences::check(&holds, &events, &failed);

@@ -130,7 +130,7 @@ fn is_overtaken(key: &str, act: &Act<'_>, saved: &Act<'_>, runs: &BTreeMap<&str,
 
 #[cfg(test)]
 mod tests {
-    use harness::holders::{Until, holds};
+    use harness::holders::holds;
 
     use super::*;
     use crate::history::{leased, read};
@@ -139,7 +139,7 @@ mod tests {
     fn is_wrong(journal: &str, holders: &str) -> bool {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
-        let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"), Until::LastStep);
+        let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
         let (saved, violations) = check(&holds, &events, &leased(&events), &Failed::of(&events));
         assert_eq!(saved, 1);
         !violations.is_empty()
@@ -156,7 +156,7 @@ mod tests {
         };
         let is_wrong = |caller: &str| {
             let events = read(&journal(caller));
-            let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"), Until::LastStep);
+            let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
             !check(&holds, &events, &leased(&events), &Failed::of(&events)).1.is_empty()
         };
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
