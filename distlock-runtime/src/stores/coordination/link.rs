@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -123,7 +124,10 @@ impl<C> Connection<C> {
                 self.silent_since.store(u64::MAX, Ordering::Relaxed);
                 Ok(answer)
             }
-            Ok(Either::Right(_)) => Err(StoreError::interrupted(format!("the connection to {} was closed", self.name))),
+            // The store's thread may have delivered the answer and closed the connection since the request was polled.
+            Ok(Either::Right(((), request))) => request
+                .now_or_never()
+                .ok_or_else(|| StoreError::interrupted(format!("the connection to {} was closed", self.name))),
             Err(_) => {
                 let silent_since = Time::from_nanos(self.silent_since.load(Ordering::Relaxed));
                 if Time::now().saturating_since(silent_since) >= time.max(SHORTEST_SILENCE) {
@@ -180,5 +184,25 @@ impl IoThread {
         };
         let runtime = task::start(name, async { drop(dropped.await) }).map_err(failed)?;
         Ok(IoThread { runtime, _alive: alive })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_close_fails_only_unanswered_requests() {
+        let connection = Connection::new((), "a server".to_owned());
+        let answered_while_closing = async {
+            connection.close();
+            tokio::task::yield_now().await;
+            "answer"
+        };
+        assert_eq!(connection.within(DRAIN, answered_while_closing).await.unwrap(), "answer");
+        let error = connection.within(DRAIN, pending::<()>()).await.unwrap_err();
+        assert!(error.to_string().contains("was closed"), "{error}");
     }
 }
