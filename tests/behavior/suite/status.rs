@@ -61,15 +61,15 @@ async fn since_is_the_grant(cx: &Context) {
         let key = format!("k{turn}");
         let first = hold(cx.other.lock(&key)).await;
         let next = start(hold(wait_or_retry(cx.locks.lock(&key).ttl(SHORT_TTL), turn)).boxed()).await;
+        // The request that brings the lock may be sent before the release, but not at the beginning of the wait.
+        let early = SystemTime::now() + Duration::from_millis(100);
         // The wait has to be long enough to tell its beginning from its end.
         sleep(Duration::from_millis(1_500)).await;
-        let released = SystemTime::now();
         first.release().await.unwrap();
         let guard = next.await.unwrap();
         let since = async || cx.other.status(&key).await.unwrap().holders[0].since.unwrap();
         let granted = since().await;
-        // The request that brings the lock may be sent before the release.
-        assert!(granted > released - Duration::from_millis(1_400), "{:?} early", released.duration_since(granted));
+        assert!(granted > early, "{:?} early", early.duration_since(granted));
         let mut least = guard.lease().remaining();
         until("a renewal", async || std::mem::replace(&mut least, guard.lease().remaining()) < least).await;
         assert!(since().await.max(granted).duration_since(granted).unwrap() < ROUNDING, "a renewal has changed it");
