@@ -204,3 +204,32 @@ impl Store for ClientStore {
         self.store.run_in_background(lost)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use distlock::MemoryStore;
+    use distlock::store::Save;
+
+    use super::*;
+    use crate::history::{What, read};
+
+    /// Without these lines, the check of results would accept too much.
+    #[tokio::test]
+    async fn a_release_is_journaled_as_saved_or_settled() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (store, journal) = (Arc::new(MemoryStore::new()), Journal::open(file.path()));
+        let store = ClientStore { store, journal, client: "1".to_owned(), planted: None };
+        let ttl = Duration::from_secs(600);
+        for (token, save) in [("a", None), ("b", Some(Save { result: "receipt", keep: ttl, late: false }))] {
+            let mut lock = Lock::new("order:1", token, ttl);
+            assert!(matches!(store.acquire(&[lock]).await, Ok(Acquired::Granted(_))));
+            lock.save = save;
+            store.release(&[lock], &|_, _| ()).await;
+        }
+
+        let events = read(&std::fs::read_to_string(file.path()).unwrap());
+        let expected =
+            [What::Settled { token: "a".to_owned() }, What::Saved { key: "order:1".to_owned(), token: "b".to_owned() }];
+        assert_eq!(events.into_iter().map(|event| event.what).collect::<Vec<_>>(), expected);
+    }
+}
