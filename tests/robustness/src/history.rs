@@ -72,6 +72,11 @@ pub(crate) enum What {
     Settled {
         token: String,
     },
+    /// The store took long to answer a release, or the release timed out.
+    SlowRelease {
+        token: String,
+        began: u64,
+    },
     /// A caller has got the result of the acquisition with this token.
     Got {
         key: String,
@@ -137,6 +142,7 @@ fn what(text: &str) -> Option<What> {
         "was" => What::Was(rest.parse().ok()?),
         "saved" => What::Saved { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
         "settled" => What::Settled { token: rest.to_owned() },
+        "slow" => What::SlowRelease { token: words.next()?.to_owned(), began: words.next()?.parse().ok()? },
         "got" => What::Got { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
         "count" => What::Count { counter: words.next()?.to_owned() },
         "counted" => What::Counted(rest.parse().ok()?),

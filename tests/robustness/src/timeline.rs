@@ -74,6 +74,7 @@ fn line(event: &Event) -> Option<String> {
         }
         What::Grant { holder, fence: Some(fence) } => format!("{holder} has the fencing token {fence}"),
         What::Late { by, .. } => format!("{} is {by:?} late", event.who),
+        What::SlowRelease { token, .. } => format!("client {} has ended a slow release of {token}", event.who),
         What::Settled { token } => format!("client {} has no result of {token} left to save", event.who),
         What::Saved { token, .. } => format!("client {} has saved the result of {token}", event.who),
         What::Got { token, .. } => format!("{} gets the result of {token}", event.who),

@@ -63,7 +63,8 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Vec<Violation> {
                 let first = *first.entry((key, token)).or_insert(looked);
                 let long = if *until > event.at + nanos(TTL) { STEP } else { FREED };
                 let from = looked.saturating_sub(long).min(first);
-                if !is_needed && !may_be_left(owner, key, from, event.at, failed) {
+                let is_releasing = || is_released_slowly(events, token, looked.saturating_sub(FREED), event.at);
+                if !is_needed && !may_be_left(owner, key, from, event.at, failed) && !is_releasing() {
                     let what =
                         format!("`{key}` is held for {owner} ({token}), which has had no call for it for a while");
                     let key = key.clone();
@@ -80,6 +81,12 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Vec<Violation> {
 fn may_be_left(owner: &str, key: &str, from: u64, to: u64, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
     failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
+}
+
+/// Whether the client was waiting for the server to release this lock at some time in the interval. The delay is then the server's.
+fn is_released_slowly(events: &[Event], lock: &str, from: u64, to: u64) -> bool {
+    let mut later = events.iter().filter(|event| event.at >= from);
+    later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && *began <= to))
 }
 
 /// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any number.
@@ -149,6 +156,15 @@ mod tests {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
+    }
+
+    #[test]
+    fn a_slow_release_excuses_only_its_lock_and_its_time() {
+        assert!(!seen_late("460000000 7 slow t 60000000\n"));
+        assert!(!seen_late("700000000 7 slow t 300000000\n"));
+        assert!(seen_late("460000000 7 slow u 60000000\n"), "another lock");
+        assert!(seen_late("200000000 7 slow t 60000000\n"), "it ended long before");
+        assert!(seen_late("900000000 7 slow t 700000000\n"), "it began too late");
     }
 
     #[test]

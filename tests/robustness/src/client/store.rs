@@ -8,13 +8,15 @@ use distlock::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
     Store, StoreError, Unsupported,
 };
+use harness::holders::now;
 use harness::{inspect, postgres};
 use redis::{Cmd, Value, cmd};
 
+use crate::history::nanos;
 use crate::journal::Journal;
 use crate::settings::Plant;
 
-/// Passes everything on to another store, except for what the fault changes. Writes down which results were saved.
+/// Passes everything on to another store, except for what the fault changes. Journals saved results and slow releases.
 #[derive(Debug)]
 pub(super) struct ClientStore {
     pub(super) store: Arc<dyn Store>,
@@ -26,6 +28,9 @@ pub(super) struct ClientStore {
 
 /// Longer than a server needs that is well.
 const PATIENCE: Duration = Duration::from_millis(500);
+
+/// A release that takes longer waits for an overloaded server.
+const SLOW: Duration = Duration::from_millis(100);
 
 /// A fault on purpose.
 #[derive(Debug)]
@@ -140,8 +145,12 @@ impl Store for ClientStore {
             for lock in locks.iter().filter(|lock| lock.save.is_none() && lock.key.starts_with("order:")) {
                 self.journal.note(&self.client, &format!("settled {}", lock.token));
             }
+            let began = now();
             let answer = |index: usize, released: Result<Released, _>| {
                 self.note(&locks[index], matches!(released, Ok(Released { held: true, .. })));
+                if now() - began > nanos(SLOW) {
+                    self.journal.note(&self.client, &format!("slow {} {began}", locks[index].token));
+                }
                 answer(index, released);
             };
             self.store.release(locks, &answer).await;
@@ -230,6 +239,7 @@ mod tests {
         let events = read(&std::fs::read_to_string(file.path()).unwrap());
         let expected =
             [What::Settled { token: "a".to_owned() }, What::Saved { key: "order:1".to_owned(), token: "b".to_owned() }];
-        assert_eq!(events.into_iter().map(|event| event.what).collect::<Vec<_>>(), expected);
+        let journaled = events.into_iter().map(|event| event.what);
+        assert_eq!(journaled.filter(|what| !matches!(what, What::SlowRelease { .. })).collect::<Vec<_>>(), expected);
     }
 }
