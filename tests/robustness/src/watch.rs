@@ -103,7 +103,9 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
     let forever = |millis: i64| if millis < 0 { u64::MAX } else { until(millis) };
     let mut stands = |value: &str, until: u64| {
         // What follows the second slash says whether others wait.
-        if let [token, owner, ..] = value.split('/').collect::<Vec<_>>()[..] {
+        if let [head, owner, ..] = value.split('/').collect::<Vec<_>>()[..] {
+            // On Redis, the time of the request follows the token.
+            let token = head.split_once("--").map_or(head, |(token, _)| token);
             lines.push(format!("stands {key} {token} {owner} {until}"));
         }
     };
@@ -133,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_lock_stands_with_its_token_and_its_owner_whatever_sign_it_has() {
-        for value in ["t/client-7", "t/client-7/", "t/client-7/+"] {
+        for value in ["t/client-7", "t/client-7/", "t/client-7/+", "t--17/client-7/"] {
             assert_eq!(told("lock:{x:1}", 100, &[value]), ["stands x:1 t client-7 106000000"]);
         }
     }
