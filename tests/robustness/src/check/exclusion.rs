@@ -38,7 +38,8 @@ pub(super) fn check(holds: &[Hold], leased: &BTreeMap<&str, Leased>, failed: &Fa
         if !go_together(together, holder) {
             let left: Vec<Holder<'_>> =
                 together.iter().filter(|before| !is_forgotten(before, hold.from, failed)).copied().collect();
-            let first = left.iter().map(|before| before.since).min().unwrap_or_default();
+            // A lock may be granted at any time between its request and the start of its body.
+            let first = left.iter().map(|before| before.hold.from).min().unwrap_or_default();
             if go_together(&left, holder) || is_forgotten(&holder, first, failed) {
                 excused += 1;
             } else {
@@ -222,6 +223,19 @@ mod tests {
         assert_eq!(checked(&log(110), &[]), (1, 0));
         // The second came after the loss, and takes nothing from the third.
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
+    }
+
+    /// `a` begins a nested body under its lost lock. `b` asked before the loss, and renews its lock long after it.
+    #[test]
+    fn a_request_from_before_a_loss_may_be_granted_after_it() {
+        let violations = |granted: u64| {
+            let log = [(granted, "start b x k"), (300, "start a x k"), (400, "step a x k"), (2_000, "step b x k")];
+            let lease = |since| Leased { since, token: String::new(), is_renewed: true, beliefs: Vec::new() };
+            let leased = [("a", lease(90 * MILLI)), ("b", lease(180 * MILLI))].into();
+            let failed = Failed { losses: losses_of("", &[(200, 210)]), ..Failed::default() };
+            check(&holds(&in_nanos(&log)), &leased, &failed).0.len()
+        };
+        assert_eq!((violations(220), violations(190)), (0, 1));
     }
 
     /// What is forgotten can't excuse who was granted the lock afresh, after that.
