@@ -38,7 +38,7 @@ pub(super) fn check(holds: &[Hold], leased: &BTreeMap<&str, Leased>, failed: &Fa
         if !go_together(together, holder) {
             let left: Vec<Holder<'_>> =
                 together.iter().filter(|before| !is_forgotten(before, hold.from, failed)).copied().collect();
-            // A lock may be granted at any time between its request and the start of its body.
+            // The journal has no time of a grant. The latest possible one is the start of the body.
             let first = left.iter().map(|before| before.hold.from).min().unwrap_or_default();
             if go_together(&left, holder) || is_forgotten(&holder, first, failed) {
                 excused += 1;
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
-    /// `a` begins a nested body under its lost lock. `b` asked before the loss, and renews its lock long after it.
+    /// Both ask before the loss, and only `b` lasts long after it. So `b` must have been granted its lock after the loss.
     #[test]
     fn a_request_from_before_a_loss_may_be_granted_after_it() {
         let violations = |granted: u64| {

@@ -1,6 +1,7 @@
 //! Nothing stands on the server for longer than somebody needs it: not without an end, and not after the calls that it is for.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use super::{Promise, Violation};
 use crate::client::calls::{Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
@@ -12,6 +13,8 @@ use crate::loss::Failed;
 const FREED: u64 = 350_000_000;
 /// A client that has not been heard of for so long may stand still, as all of a crowded machine may.
 const SILENT: u64 = 250_000_000;
+/// The watcher pauses for 10 ms between two looks. A longer gap than this shows an overloaded machine.
+const OVERLOADED: u64 = 30_000_000;
 /// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
 const STEP: u64 = 12_000_000_000;
 
@@ -63,8 +66,9 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Vec<Violation> {
                 let first = *first.entry((key, token)).or_insert(looked);
                 let long = if *until > event.at + nanos(TTL) { STEP } else { FREED };
                 let from = looked.saturating_sub(long).min(first);
-                let is_releasing = || is_released_slowly(events, token, looked.saturating_sub(FREED), event.at);
-                if !is_needed && !may_be_left(owner, key, from, event.at, failed) && !is_releasing() {
+                let recent = looked.saturating_sub(FREED)..=event.at;
+                let is_delayed = || is_released_slowly(events, token, &recent) && is_overloaded(events, &recent);
+                if !is_needed && !may_be_left(owner, key, from, event.at, failed) && !is_delayed() {
                     let what =
                         format!("`{key}` is held for {owner} ({token}), which has had no call for it for a while");
                     let key = key.clone();
@@ -83,10 +87,17 @@ fn may_be_left(owner: &str, key: &str, from: u64, to: u64, failed: &Failed) -> b
     failed.hindered(client, from, to) || failed.forgetting(key, from, to).next().is_some()
 }
 
-/// Whether the client was waiting for the server to release this lock at some time in the interval. The delay is then the server's.
-fn is_released_slowly(events: &[Event], lock: &str, from: u64, to: u64) -> bool {
-    let mut later = events.iter().filter(|event| event.at >= from);
-    later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && *began <= to))
+/// Whether a slow release of this lock was in flight during the interval.
+fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<u64>) -> bool {
+    let mut later = events.iter().filter(|event| event.at >= *time.start());
+    later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
+}
+
+/// Whether the watcher was slow too. It doesn't use distlock, so a release that hangs in the client can't excuse itself.
+fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
+    let looks = events.iter().filter(|event| matches!(event.what, What::Looked(_)) && event.at <= *time.end());
+    let stamps: Vec<u64> = looks.map(|event| event.at).collect();
+    stamps.windows(2).any(|pair| time.contains(&pair[1]) && pair[1] - pair[0] > OVERLOADED)
 }
 
 /// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any number.
@@ -158,13 +169,25 @@ mod tests {
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
     }
 
+    /// The same, with a look at the server every `pause` ms.
+    fn seen_late_with_looks(pause: usize, more: &str) -> bool {
+        let looks: Vec<_> = (1..590).step_by(pause).map(|at| format!("{at}000000 - looked {at}000000\n")).collect();
+        seen_late(&format!("{}{more}", looks.concat()))
+    }
+
     #[test]
     fn a_slow_release_excuses_only_its_lock_and_its_time() {
+        let seen_late = |more| seen_late_with_looks(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
         assert!(seen_late("460000000 7 slow u 60000000\n"), "another lock");
         assert!(seen_late("200000000 7 slow t 60000000\n"), "it ended long before");
         assert!(seen_late("900000000 7 slow t 700000000\n"), "it began too late");
+    }
+
+    #[test]
+    fn a_slow_release_on_a_fast_server_excuses_nothing() {
+        assert!(seen_late_with_looks(12, "460000000 7 slow t 60000000\n"));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(super) struct ClientStore {
 /// Longer than a server needs that is well.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// A release that takes longer waits for an overloaded server.
+/// A release that takes longer is journaled.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// A fault on purpose.
