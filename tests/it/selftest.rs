@@ -69,3 +69,14 @@ async fn a_partitioned_node_is_replaced() {
     cluster.join_again(0);
     eventually("it to be a replica", || async { !cluster.nodes[0].is_primary().await }).await;
 }
+
+#[tokio::test]
+async fn a_cluster_waits_for_its_replica() {
+    let cluster = Cluster::start(1, 1).await;
+    cluster.nodes[1].freeze();
+    cluster.nodes[0].set("the-key", "v").await;
+    assert!(timeout(DELAY, cluster.replicated(0)).await.is_err(), "a frozen replica has the write");
+    cluster.nodes[1].thaw();
+    cluster.replicated(0).await;
+    assert_eq!(cluster.nodes[1].dbsize().await, 1);
+}

@@ -93,6 +93,9 @@ impl Cluster {
         eventually("a node to know the one to follow", accepts).await;
         let follows = || async { replica.info("replication").await.unwrap().contains("master_link_status:up\r") };
         eventually("the replica to follow", follows).await;
+        // Replication begins with the replica's first acknowledgement, up to a second after the sync. This write leaves no key.
+        self.nodes[primary].say(&cmd("FLUSHALL")).await;
+        replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
             let (own, link) = (replica.id().await, format!("slave {id}"));
             let knows = || async {
@@ -237,11 +240,9 @@ impl Cluster {
         replica
     }
 
-    /// Has a replica have all that its primary was told.
+    /// Waits until a primary's replica has all its writes so far.
     pub async fn replicated(&self, primary: usize) {
-        let primary = &self.nodes[primary];
-        let count = primary.ask::<i64>(cmd("WAIT").arg(1).arg(5000)).await;
-        assert!(count >= 1, "the replica does not follow");
+        self.nodes[self.primaries + primary].catch_up_with(&self.nodes[primary]).await;
     }
 
     pub async fn dbsize(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{AsyncConnectionConfig, Client, Cmd, FromRedisValue, RedisResult, cmd};
 
-use crate::eventually::SOON;
+use crate::eventually::{SOON, eventually};
 use crate::runtime::on_runtime;
 use crate::server::Server;
 
@@ -61,6 +61,16 @@ impl Server {
     /// A section of `INFO`, or `None` when the server doesn't answer.
     pub async fn info(&self, section: &str) -> Option<String> {
         self.query(cmd("INFO").arg(section)).await.ok()
+    }
+
+    /// Waits until this replica has all writes of its primary so far. `WAIT` would cover only the writes of its own connection.
+    pub(crate) async fn catch_up_with(&self, primary: &Server) {
+        let offset = async |server: &Server, name: &str| {
+            let info = server.info("replication").await.unwrap();
+            info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap()
+        };
+        let written = offset(primary, "master_repl_offset:").await;
+        eventually("a replica to catch up", || async { offset(self, "slave_repl_offset:").await >= written }).await;
     }
 
     /// How often each command was called, by its name in lower case.

@@ -183,15 +183,8 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
 
 /// Has all replicas have all that was written so far.
 async fn caught_up(servers: &[Server]) {
-    let offset = |info: &str, name: &str| {
-        info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap()
-    };
-    let info = servers[0].info("replication").await.unwrap();
-    let written = offset(&info, "master_repl_offset:");
     for replica in &servers[1..] {
-        let caught_up =
-            || async { offset(&replica.info("replication").await.unwrap(), "slave_repl_offset:") >= written };
-        eventually("a replica to catch up", caught_up).await;
+        replica.catch_up_with(&servers[0]).await;
     }
 }
 
