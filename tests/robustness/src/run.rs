@@ -31,9 +31,9 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     for (topology, time) in topologies {
         let begin = Instant::now();
         let mut report = one(settings, topology, seed, time).await;
-        // A slow machine needs longer for the same calls. A run with a violation is never repeated.
+        // A slow machine needs longer for the same calls. A broken promise or a missed planted fault is final.
         for factor in [2, 4] {
-            if report.verdict(None) == Verdict::TooLittle {
+            if report.verdict(settings.plant) == Verdict::TooLittle {
                 println!("{}: too little happened, so it runs {factor} times as long", topology.name());
                 report = one(settings, topology, seed, time * factor).await;
             }
