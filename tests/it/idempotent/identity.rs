@@ -11,7 +11,7 @@ mod handlers {
     use super::*;
 
     pub(super) struct SendReceipt;
-    pub(super) struct BookRevenue(pub(super) Work);
+    pub(super) struct BookRevenue;
 
     impl SendReceipt {
         #[distributed_lock(key = "event:<id>", idempotent = "24h")]
@@ -23,7 +23,7 @@ mod handlers {
     impl BookRevenue {
         #[distributed_lock(key = "event:<id>", idempotent = "24h")]
         pub(super) async fn handle(&self, id: u32) -> Result<(), LockError> {
-            self.0.clone().once_more().await.map(drop)
+            Ok(())
         }
     }
 
@@ -39,24 +39,22 @@ mod handlers {
 
 #[tokio::test]
 async fn a_method_of_the_same_name_on_another_type_gets_no_result() {
-    let work = Work::default();
     let both = async {
         handlers::SendReceipt.handle(1).await.unwrap();
-        handlers::BookRevenue(work.clone()).handle(1).await
+        handlers::BookRevenue.handle(1).await
     };
     let booked = LockManager::in_memory().scope(both).await;
-    assert!(booked.is_err() || work.times() == 1, "it says that the revenue is booked, and it isn't");
+    assert!(matches!(booked, Err(LockError::DifferentRequest { .. })), "{booked:?}");
 }
 
 #[tokio::test]
 async fn a_function_of_the_same_name_in_another_module_gets_no_result() {
-    let work = Work::default();
     let both = async {
         handlers::elsewhere::handle(1).await.unwrap();
-        handlers::BookRevenue(work.clone()).handle(1).await
+        handlers::BookRevenue.handle(1).await
     };
     let booked = LockManager::in_memory().scope(both).await;
-    assert!(booked.is_err() || work.times() == 1, "it says that the revenue is booked, and it isn't");
+    assert!(matches!(booked, Err(LockError::DifferentRequest { .. })), "{booked:?}");
 }
 
 #[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
@@ -94,11 +92,10 @@ async fn a_call_without_a_fingerprint_gets_no_result_of_one_with_it() {
 
 #[tokio::test]
 async fn work_without_a_function_gets_no_result_of_one() {
-    let (locks, work) = (LockManager::in_memory(), Work::default());
+    let locks = LockManager::in_memory();
     locks.scope(handlers::elsewhere::handle(1)).await.unwrap();
-    let refund = async { work.clone().once_more().await.map(drop) };
-    let refunded: Result<(), LockError> = locks.lock("event:1").idempotent(DAY).run(refund).await;
-    assert!(refunded.is_err() || work.times() == 1, "it says that the work is done, and it isn't");
+    let refunded: Result<(), LockError> = locks.lock("event:1").idempotent(DAY).run(async { Ok(()) }).await;
+    assert!(matches!(refunded, Err(LockError::DifferentRequest { .. })), "{refunded:?}");
 }
 
 /// What is done with an event, for each kind of it.
@@ -108,76 +105,62 @@ mod generic {
     pub(super) struct Charge;
     pub(super) struct Refund;
 
-    pub(super) struct Worker<E>(pub(super) Work, pub(super) PhantomData<fn() -> E>);
+    pub(super) struct Worker<E>(pub(super) PhantomData<fn() -> E>);
 
     impl<E> Worker<E> {
         #[distributed_lock(key = "event:<id>", idempotent = "24h")]
         pub(super) async fn handle(&self, id: u32) -> Result<(), LockError> {
-            self.0.clone().once_more().await.map(drop)
+            Ok(())
         }
     }
 
     #[distributed_lock(key = "event:<id>", idempotent = "24h")]
-    pub(super) async fn process<E>(id: u32, work: &Work, _: PhantomData<fn() -> E>) -> Result<(), LockError> {
-        work.clone().once_more().await.map(drop)
+    pub(super) async fn process<E>(id: u32, _: PhantomData<fn() -> E>) -> Result<(), LockError> {
+        Ok(())
     }
 
     pub(super) trait Handler: Sync {
-        fn work(&self) -> &Work;
-
         #[distributed_lock(key = "event:<id>", idempotent = "24h")]
         async fn handle(&self, id: u32) -> Result<(), LockError> {
-            self.work().clone().once_more().await.map(drop)
+            Ok(())
         }
     }
 
-    pub(super) struct SendReceipt(pub(super) Work);
-    pub(super) struct BookRevenue(pub(super) Work);
+    pub(super) struct SendReceipt;
+    pub(super) struct BookRevenue;
 
-    impl Handler for SendReceipt {
-        fn work(&self) -> &Work {
-            &self.0
-        }
-    }
-
-    impl Handler for BookRevenue {
-        fn work(&self) -> &Work {
-            &self.0
-        }
-    }
+    impl Handler for SendReceipt {}
+    impl Handler for BookRevenue {}
 }
 
 #[tokio::test]
 async fn a_method_of_a_generic_type_gets_no_result_of_another_type() {
     use generic::{Charge, Refund, Worker};
-    let (charged, refunded) = (Work::default(), Work::default());
     let both = async {
-        Worker::<Charge>(charged.clone(), PhantomData).handle(1).await.unwrap();
-        Worker::<Refund>(refunded.clone(), PhantomData).handle(1).await
+        Worker::<Charge>(PhantomData).handle(1).await.unwrap();
+        Worker::<Refund>(PhantomData).handle(1).await
     };
     let answer = LockManager::in_memory().scope(both).await;
-    assert!(answer.is_err() || refunded.times() == 1, "it says that the refund is done, and it isn't");
+    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
 }
 
 #[tokio::test]
 async fn a_generic_function_gets_no_result_of_another_type() {
-    let (charged, refunded) = (Work::default(), Work::default());
     let both = async {
-        generic::process(1, &charged, PhantomData::<fn() -> generic::Charge>).await.unwrap();
-        generic::process(1, &refunded, PhantomData::<fn() -> generic::Refund>).await
+        generic::process(1, PhantomData::<fn() -> generic::Charge>).await.unwrap();
+        generic::process(1, PhantomData::<fn() -> generic::Refund>).await
     };
     let answer = LockManager::in_memory().scope(both).await;
-    assert!(answer.is_err() || refunded.times() == 1, "it says that the refund is done, and it isn't");
+    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
 }
 
 #[tokio::test]
 async fn a_provided_method_of_a_trait_gets_no_result_of_another_type() {
     use generic::Handler;
-    let booked = Work::default();
     let both = async {
-        generic::SendReceipt(Work::default()).handle(1).await.unwrap();
-        generic::BookRevenue(booked.clone()).handle(1).await
+        generic::SendReceipt.handle(1).await.unwrap();
+        generic::BookRevenue.handle(1).await
     };
     let answer = LockManager::in_memory().scope(both).await;
-    assert!(answer.is_err() || booked.times() == 1, "it says that the revenue is booked, and it isn't");
+    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
 }
