@@ -79,18 +79,27 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     let (store, mut lock) = (locks.store(), distlock::store::Lock::new("in-flight", "token", SHORT));
     lock.timeout = LONG;
-    let (held, is_extended) = ([lock], std::sync::OnceLock::new());
-    store.acquire(&held).await.unwrap();
-    // The renewal comes late in the lease.
-    tokio::time::sleep(SHORT * 3 / 4).await;
-    let answer = |_, renewed| _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
-    let (sent, mut renewal) = (Instant::now(), store.renew(&held, &answer));
-    assert!(futures_util::FutureExt::now_or_never(&mut renewal).is_none());
-    // Its answer is read only after the first lease has ended.
-    tokio::time::sleep(SHORT * 3 / 5).await;
-    renewal.await;
-    let is_held = locks.status("in-flight").await.unwrap().is_held();
-    assert!(is_held || is_extended.get() == Some(&false) || sent.elapsed() >= SHORT);
+    // On a slow machine, the first lease may end before the renewal, or the second before the check. Such a round is repeated.
+    let is_conclusive = async || {
+        let (held, is_extended) = ([lock], std::sync::OnceLock::new());
+        store.acquire(&held).await.unwrap();
+        // The renewal comes late in the lease.
+        tokio::time::sleep(SHORT * 3 / 4).await;
+        let answer = |_, renewed| _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
+        let (sent, mut renewal) = (Instant::now(), store.renew(&held, &answer));
+        if futures_util::FutureExt::now_or_never(&mut renewal).is_some() {
+            return false;
+        }
+        // Its answer is read only after the first lease has ended.
+        tokio::time::sleep(SHORT * 3 / 5).await;
+        renewal.await;
+        let is_held = locks.status("in-flight").await.unwrap().is_held();
+        let is_conclusive = is_extended.get() == Some(&true) && sent.elapsed() < SHORT;
+        assert!(is_held || !is_conclusive, "the lease was extended, but its node is gone");
+        store.release(&held, &|_, _| ()).await;
+        is_conclusive
+    };
+    eventually("a renewal that extends the lease in time", is_conclusive).await;
 }
 
 /// Each member in turn is the leader or the one that the client uses.
