@@ -1,5 +1,6 @@
 //! The real binary `distlock`. Its tests that need no store are in its own package.
 
+use std::path::Path;
 use std::process::{Output, Stdio};
 
 use serde_json::{Value, json};
@@ -12,12 +13,22 @@ tests![run_show_and_revoke(Url), run_once_and_forget(Url, Results), permits(Url,
 
 fn distlock(cx: &Context, line: &str) -> Command {
     let binary = std::env::current_exe().unwrap().with_file_name("../distlock");
-    assert!(binary.exists(), "build the command first: `cargo build --workspace --all-features --bins`");
+    assert!(is_up_to_date(&binary), "the command is missing or outdated; run `cargo build -p distlock-cli`");
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let mut command = Command::new(binary);
     command.env("DISTLOCK_URL", url).envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
     command.args(["--owner", "command", "--timeout", "60s"]).args(line.split(' ')).kill_on_drop(true);
     command
+}
+
+/// Cargo doesn't build another package's binary for a test. But it lists the sources beside the binary: `<binary>: <source> <source>`.
+fn is_up_to_date(binary: &Path) -> bool {
+    let modified = |path: &Path| path.metadata().and_then(|file| file.modified());
+    let (Ok(built), Ok(list)) = (modified(binary), std::fs::read_to_string(binary.with_extension("d"))) else {
+        return false;
+    };
+    let mut sources = list.trim_end().split(" /").skip(1).map(|path| Path::new("/").join(path.replace("\\ ", " ")));
+    list.contains(" /") && sources.all(|source| modified(&source).is_ok_and(|changed| changed <= built))
 }
 
 async fn output(cx: &Context, line: &str, code: i32) -> String {
