@@ -22,6 +22,8 @@ pub(crate) struct Event {
 pub(crate) enum What {
     /// A call begins: the function and its keys.
     Call(String),
+    /// The store's grant of this key has reached a client.
+    Acquired(String),
     /// A body begins to run: its name in the log of holders, and the fencing token if there is one.
     Grant {
         holder: String,
@@ -118,6 +120,7 @@ fn what(text: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
         "call" => What::Call(rest.to_owned()),
+        "acquired" => What::Acquired(rest.to_owned()),
         "grant" => {
             What::Grant { holder: words.next()?.to_owned(), fence: words.next().and_then(|fence| fence.parse().ok()) }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use harness::holders::{Hold, Kind};
 
 use super::{Promise, Violation, client};
-use crate::history::Leased;
+use crate::history::{Event, Leased, What};
 use crate::loss::{Failed, Loss};
 
 /// A holder, and its lease.
@@ -27,7 +27,12 @@ const GRANTED: u64 = 200_000_000;
 const SPREAD: u64 = 1_200_000_000;
 
 /// Compares holders of a key as they come. Returns what is wrong, and how many overlaps are allowed.
-pub(super) fn check(holds: &[Hold], leased: &BTreeMap<&str, Leased>, failed: &Failed) -> (Vec<Violation>, usize) {
+pub(super) fn check(
+    holds: &[Hold],
+    events: &[Event],
+    leased: &BTreeMap<&str, Leased>,
+    failed: &Failed,
+) -> (Vec<Violation>, usize) {
     let mut at_once: BTreeMap<&str, Vec<Holder<'_>>> = BTreeMap::new();
     let (mut violations, mut excused) = (Vec::new(), 0);
     for hold in holds {
@@ -38,8 +43,7 @@ pub(super) fn check(holds: &[Hold], leased: &BTreeMap<&str, Leased>, failed: &Fa
         if !go_together(together, holder) {
             let left: Vec<Holder<'_>> =
                 together.iter().filter(|before| !is_forgotten(before, hold.from, failed)).copied().collect();
-            // The journal has no time of a grant. The latest possible one is the start of the body.
-            let first = left.iter().map(|before| before.hold.from).min().unwrap_or_default();
+            let first = left.iter().map(|before| granted(before, events)).min().unwrap_or_default();
             if go_together(&left, holder) || is_forgotten(&holder, first, failed) {
                 excused += 1;
             } else {
@@ -49,6 +53,15 @@ pub(super) fn check(holds: &[Hold], leased: &BTreeMap<&str, Leased>, failed: &Fa
         together.push(holder);
     }
     (violations, excused)
+}
+
+/// When the store's grant reached the holder's process. A body that is nested, or got the lock from another call, begins much later.
+fn granted(holder: &Holder<'_>, events: &[Event]) -> u64 {
+    let hold = holder.hold;
+    let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
+    let is_grant =
+        |event: &&Event| event.who == client(hold) && matches!(&event.what, What::Acquired(key) if *key == hold.key);
+    earlier.iter().rfind(is_grant).map_or(holder.since, |event| event.at)
 }
 
 fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
@@ -92,6 +105,7 @@ mod tests {
     use harness::holders::holds;
 
     use super::*;
+    use crate::history::read;
     use crate::loss::{CONFIRMED_FAILOVER, SAVED, STEP_OF_ONE};
 
     const MILLI: u64 = 1_000_000;
@@ -109,7 +123,7 @@ mod tests {
             Leased { since, token: String::new(), is_renewed: true, beliefs: vec![(hold.from, since + 790 * MILLI)] }
         };
         let leased = holds.iter().map(|hold| (&*hold.token, leased(hold))).collect();
-        let (violations, excused) = check(&holds, &leased, &Failed { losses, ..Failed::default() });
+        let (violations, excused) = check(&holds, &[], &leased, &Failed { losses, ..Failed::default() });
         (violations.len(), excused)
     }
 
@@ -189,7 +203,7 @@ mod tests {
         let found = |since: u64, losses| {
             let lease = |since| Leased { since, token: String::new(), is_renewed: true, beliefs: Vec::new() };
             let leased = [("a.1/1", 90), ("a.1/2", since), ("b.1/1", 215)].map(|(who, at)| (who, lease(at * MILLI)));
-            let (violations, excused) = check(&holds, &leased.into(), &Failed { losses, ..Failed::default() });
+            let (violations, excused) = check(&holds, &[], &leased.into(), &Failed { losses, ..Failed::default() });
             (violations.len(), excused)
         };
         assert_eq!(found(90, losses_of("", &[(200, 210)])), (0, 1));
@@ -227,15 +241,18 @@ mod tests {
 
     /// Both ask before the loss, and only `b` lasts long after it. So `b` must have been granted its lock after the loss.
     #[test]
-    fn a_request_from_before_a_loss_may_be_granted_after_it() {
-        let violations = |granted: u64| {
-            let log = [(granted, "start b x k"), (300, "start a x k"), (400, "step a x k"), (2_000, "step b x k")];
+    fn only_a_grant_after_the_loss_excuses_an_overlap() {
+        let violations = |grants: &[(u64, &str)]| {
+            let log = [(220, "start b x k"), (300, "start a x k"), (400, "step a x k"), (2_000, "step b x k")];
             let lease = |since| Leased { since, token: String::new(), is_renewed: true, beliefs: Vec::new() };
             let leased = [("a", lease(90 * MILLI)), ("b", lease(180 * MILLI))].into();
             let failed = Failed { losses: losses_of("", &[(200, 210)]), ..Failed::default() };
-            check(&holds(&in_nanos(&log)), &leased, &failed).0.len()
+            check(&holds(&in_nanos(&log)), &read(&in_nanos(grants)), &leased, &failed).0.len()
         };
-        assert_eq!((violations(220), violations(190)), (0, 1));
+        let early = (190, "b acquired k");
+        assert_eq!(violations(&[early, (215, "b acquired k")]), 0);
+        assert_eq!(violations(&[early]), 1, "only its body began after the loss");
+        assert_eq!(violations(&[early, (215, "c acquired k"), (215, "b acquired j"), (230, "b acquired k")]), 1);
     }
 
     /// What is forgotten can't excuse who was granted the lock afresh, after that.

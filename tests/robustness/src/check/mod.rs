@@ -93,7 +93,7 @@ impl Exempt {
 pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
-    let (mut violations, excused) = exclusion::check(&holds, &leased, &failed);
+    let (mut violations, excused) = exclusion::check(&holds, &events, &leased, &failed);
     let fences = fences::check(&holds, &events, &failed);
     violations.extend(fences.violations);
     let (operations, unserializable) = registers::check(&events);

@@ -16,7 +16,7 @@ use crate::history::nanos;
 use crate::journal::Journal;
 use crate::settings::Plant;
 
-/// Passes everything on to another store, except for what the fault changes. Journals saved results and slow releases.
+/// Passes everything on to another store, except for what the fault changes. Journals grants, saved results and slow releases.
 #[derive(Debug)]
 pub(super) struct ClientStore {
     pub(super) store: Arc<dyn Store>,
@@ -99,6 +99,14 @@ impl ClientStore {
         }
     }
 
+    fn note_grant(&self, locks: &[Lock<'_>], answer: &Result<Acquired, StoreError>) {
+        if let Ok(Acquired::Granted(_)) = answer {
+            for lock in locks {
+                self.journal.note(&self.client, &format!("acquired {}", lock.key));
+            }
+        }
+    }
+
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
         if is_held && lock.save.is_some() {
             self.journal.note(&self.client, &format!("saved {} {}", lock.key, lock.token));
@@ -117,11 +125,20 @@ impl Store for ClientStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(async move { self.store.acquire(&self.all_asked(locks)).await })
+        Box::pin(async move {
+            let answer = self.store.acquire(&self.all_asked(locks)).await;
+            self.note_grant(locks, &answer);
+            answer
+        })
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        self.store.wait(self.asked(lock), report)
+        let waiting = self.store.wait(self.asked(lock), report)?;
+        Some(Box::pin(async move {
+            let answer = waiting.await;
+            self.note_grant(&[lock], &answer);
+            answer
+        }))
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
@@ -222,23 +239,30 @@ mod tests {
     use super::*;
     use crate::history::{What, read};
 
-    /// Without these lines, the check of results would accept too much.
+    /// Without these lines, the check of results would accept too much, and that of exclusion too little.
     #[tokio::test]
-    async fn a_release_is_journaled_as_saved_or_settled() {
+    async fn grants_and_releases_are_journaled() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (store, journal) = (Arc::new(MemoryStore::new()), Journal::open(file.path()));
         let store = ClientStore { store, journal, client: "1".to_owned(), planted: None };
         let ttl = Duration::from_secs(600);
         for (token, save) in [("a", None), ("b", Some(Save { result: "receipt", keep: ttl, late: false }))] {
             let mut lock = Lock::new("order:1", token, ttl);
-            assert!(matches!(store.acquire(&[lock]).await, Ok(Acquired::Granted(_))));
+            let answer =
+                if save.is_some() { store.wait(lock, &|_| ()).unwrap().await } else { store.acquire(&[lock]).await };
+            assert!(matches!(answer, Ok(Acquired::Granted(_))));
+            assert!(matches!(store.acquire(&[Lock::new("order:1", "c", ttl)]).await, Ok(Acquired::Refused(_))));
             lock.save = save;
             store.release(&[lock], &|_, _| ()).await;
         }
 
         let events = read(&std::fs::read_to_string(file.path()).unwrap());
-        let expected =
-            [What::Settled { token: "a".to_owned() }, What::Saved { key: "order:1".to_owned(), token: "b".to_owned() }];
+        let expected = [
+            What::Acquired("order:1".to_owned()),
+            What::Settled { token: "a".to_owned() },
+            What::Acquired("order:1".to_owned()),
+            What::Saved { key: "order:1".to_owned(), token: "b".to_owned() },
+        ];
         let journaled = events.into_iter().map(|event| event.what);
         assert_eq!(journaled.filter(|what| !matches!(what, What::SlowRelease { .. })).collect::<Vec<_>>(), expected);
     }
