@@ -36,6 +36,8 @@ pub(crate) enum What {
     },
     /// All locks on the server were looked at, not before this. What stood there follows, with the same stamp.
     Looked(u64),
+    /// The same by `LockManager::list`. That is no snapshot, and the times that it tells may come from a client's wall clock.
+    Listed(u64),
     /// What stood under a key, whose it was, and until when it stands at most.
     Stands {
         key: String,
@@ -126,6 +128,7 @@ fn what(text: &str) -> Option<What> {
         }
         "believes" => What::Believes { token: words.next()?.to_owned(), until: words.next()?.parse().ok()? },
         "looked" => What::Looked(rest.parse().ok()?),
+        "listed" => What::Listed(rest.parse().ok()?),
         "stands" => What::Stands {
             key: words.next()?.to_owned(),
             token: words.next()?.to_owned(),

@@ -33,6 +33,10 @@ pub(crate) enum Verdict {
 /// Sentinel take their time: a run of 42 s came to 0.42.
 const MOST_EXEMPT: f64 = 0.6;
 
+/// At most one in so many locks may be excused by a slow release. A stall of the machine delays only the few releases in flight, and
+/// a longer run dilutes these. A fault in the release hits the same share of the locks in a run of any length.
+const LOCKS_PER_SLOW_RELEASE: usize = 100;
+
 impl Report {
     /// A planted fault has to be found by what it can break, and not by anything that was left by chance.
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
@@ -49,7 +53,14 @@ impl Report {
     /// Whether there was enough of everything for the run to prove something.
     pub(crate) fn is_enough(&self) -> bool {
         let has_much = self.checked.holds.len() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
-        has_much && !self.checked.exempt.is_above(MOST_EXEMPT) && self.coverage().missing().is_empty()
+        has_much
+            && self.has_checked_releases()
+            && !self.checked.exempt.is_above(MOST_EXEMPT)
+            && self.coverage().missing().is_empty()
+    }
+
+    fn has_checked_releases(&self) -> bool {
+        self.checked.seen >= 20 && self.checked.slow * LOCKS_PER_SLOW_RELEASE <= self.checked.seen
     }
 
     fn coverage(&self) -> Coverage {
@@ -98,6 +109,10 @@ impl fmt::Display for Report {
         )?;
         let Exempt { time, pairs: (exempt, pairs) } = checked.exempt;
         write!(f, "; exempt for that: {:.0} % of the time, {exempt} of {pairs} pairs of tokens", time * 100.0)?;
+        write!(f, "\n  {} locks seen in the store, {} of them excused by a slow release", checked.seen, checked.slow)?;
+        if !self.has_checked_releases() {
+            write!(f, ": TOO FEW SEEN, OR MORE THAN 1 IN {LOCKS_PER_SLOW_RELEASE} EXCUSED")?;
+        }
         let coverage = self.coverage();
         write!(f, "\n  {coverage}")?;
         if !self.is_enough() {
@@ -131,6 +146,35 @@ mod tests {
         assert_eq!(verdict("5 0.1 late x:1 7000000\n", "", &[], None), Verdict::Broken);
         assert_eq!(verdict("", "", &["a key"], None), Verdict::Broken);
         assert!(Verdict::Broken > Verdict::TooLittle && Verdict::TooLittle > Verdict::Good);
+    }
+
+    /// A run with enough of everything else. The watcher sees `needed` locks during their call, and `slow` ones twice after it.
+    fn with_locks(needed: usize, slow: usize) -> Report {
+        let mut journal =
+            ["1 7.1 call Tried 1", "2 7.1 done dropped", "3 7.2 call Tried 2", "4 7.2 count n", "5 7.2 counted 1"]
+                .map(str::to_owned)
+                .to_vec();
+        for (at, locks) in [(10, 0..needed), (600_000_000, needed..needed + slow), (610_000_000, needed..needed + slow)]
+        {
+            journal.push(format!("{at} - looked {at}"));
+            journal
+                .extend(locks.map(|token| format!("{at} 7 slow {token} 2\n{at} - stands x:1 {token} client-7 {at}")));
+        }
+        let holders: Vec<_> = (0..20).map(|key| format!("1 start 7.1/{key} x {key}")).collect();
+        let checked = Checked { operations: 20, ..check(&journal.join("\n"), &holders.join("\n")) };
+        Report { topology: Topology::Redlock, seed: 1, acks: 0, faults: 3, checked, leftovers: Vec::new() }
+    }
+
+    #[test]
+    fn slow_releases_are_counted_and_bounded() {
+        assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
+        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooLittle);
+        assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+    }
+
+    #[test]
+    fn a_watcher_without_data_proves_nothing() {
+        assert_eq!(with_locks(0, 0).verdict(None), Verdict::TooLittle);
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
         // A slow machine needs longer for the same calls. A broken promise or a missed planted fault is final.
         for factor in [2, 4] {
             if report.verdict(settings.plant) == Verdict::TooLittle {
-                println!("{}: too little happened, so it runs {factor} times as long", topology.name());
+                println!("{report}\n{} runs again, {factor} times as long", topology.name());
                 report = one(settings, topology, seed, time * factor).await;
             }
         }

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
+use distlock::{LockError, LockManager};
 use harness::holders::now;
 use redis::cmd;
 use tokio::time::sleep;
 use tokio_postgres::{NoTls, Row};
 
+use crate::client::TTL;
 use crate::history::nanos;
 use crate::settings::Topology;
 use crate::world::World;
 
 /// Between two looks: many within one lease.
-const PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const PAUSE: Duration = Duration::from_millis(10);
+/// Between two lists, each of which takes many requests.
+pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The longest expiry that anything has, of fencing tokens: an hour, and what the server's clock may be set back by, from five seconds
 /// ahead to five behind.
@@ -43,20 +47,44 @@ const LOOK: &str = "
 /// A name on the server, its expiry in milliseconds, and what it has.
 type Entry = (String, i64, Vec<String>);
 
-/// Never ends. On several servers no single one of them says for how long a lock stands, so they are not looked at.
+/// Never ends. A single server is read directly: that gives a snapshot with all its names, and doesn't rely on distlock.
 pub(crate) async fn watch(world: &World) {
-    if !matches!(world.topology, Topology::Single | Topology::Postgres) {
-        return std::future::pending().await;
-    }
     loop {
         // The connection ends with the server.
         if let Some(server) = world.postgres() {
             let _ = look_into_postgres(world, &server.url()).await;
-        } else {
+        } else if world.topology == Topology::Single {
             let _ = look_into_redis(world, &world.url(&[])).await;
+        } else {
+            let _ = list_locks(world).await;
         }
         sleep(PAUSE).await;
     }
+}
+
+async fn list_locks(world: &World) -> Result<(), LockError> {
+    let manager = LockManager::builder().url(world.url(&[])).ttl(TTL).build().await?;
+    loop {
+        let sent = now();
+        // A list fails during some faults. The manager reconnects by itself.
+        if let Ok(locks) = manager.list("").into_vec().await {
+            let now = now();
+            world.journal.note_at(now, "-", &format!("listed {sent}"));
+            for lock in &locks {
+                for holder in &lock.holders {
+                    let token = holder.token.as_deref().unwrap_or_default();
+                    let until = now + nanos(holder.remaining.unwrap_or_default());
+                    world.journal.note_at(now, "-", &stands(&lock.key, token, &holder.owner, until));
+                }
+            }
+        }
+        sleep(LIST_PAUSE).await;
+    }
+}
+
+/// The journal's line for a holder. An unknown owner may have any name, and must not break the line.
+fn stands(key: &str, token: &str, owner: &str, until: u64) -> String {
+    format!("stands {key} {token} {} {until}", owner.replace(char::is_whitespace, "_"))
 }
 
 async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
@@ -101,23 +129,23 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
     let Some(key) = name.strip_prefix("lock:{").and_then(|name| name.strip_suffix('}')) else { return lines };
     let until = |millis: i64| now.saturating_add(nanos(Duration::from_millis(u64::try_from(millis + 1).unwrap_or(0))));
     let forever = |millis: i64| if millis < 0 { u64::MAX } else { until(millis) };
-    let mut stands = |value: &str, until: u64| {
+    let mut add = |value: &str, until: u64| {
         // What follows the second slash says whether others wait.
-        if let [head, owner, ..] = value.split('/').collect::<Vec<_>>()[..] {
-            // On Redis, the time of the request follows the token.
-            let token = head.split_once("--").map_or(head, |(token, _)| token);
-            lines.push(format!("stands {key} {token} {owner} {until}"));
-        }
+        let mut parts = value.split('/');
+        let (head, owner) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        // On Redis, the time of the request follows the token.
+        let token = head.split_once("--").map_or(head, |(token, _)| token);
+        lines.push(stands(key, token, owner, until));
     };
     match &has[..] {
-        [value] => stands(value, forever(*millis)),
+        [value] => add(value, forever(*millis)),
         shares => {
             for share in shares.chunks_exact(2) {
                 #[allow(clippy::cast_possible_truncation, reason = "milliseconds")]
                 let ends = share[1].parse().map_or(0, |score: f64| score as i64);
                 // `r:<value>` or `p<permits>:<value>`; what has no colon is no share.
                 if let Some((_, value)) = share[0].split_once(':') {
-                    stands(value, until(ends - time));
+                    add(value, until(ends - time));
                 }
             }
         }
@@ -138,6 +166,12 @@ mod tests {
         for value in ["t/client-7", "t/client-7/", "t/client-7/+", "t--17/client-7/"] {
             assert_eq!(told("lock:{x:1}", 100, &[value]), ["stands x:1 t client-7 106000000"]);
         }
+    }
+
+    #[test]
+    fn a_lock_with_a_foreign_value_is_journaled() {
+        assert_eq!(told("lock:{x:1}", 100, &["t"]), ["stands x:1 t  106000000"]);
+        assert_eq!(told("lock:{x:1}", 100, &["t/a b"]), ["stands x:1 t a_b 106000000"]);
     }
 
     #[test]

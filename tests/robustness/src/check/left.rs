@@ -1,6 +1,6 @@
 //! Nothing stands on the server for longer than somebody needs it: not without an end, and not after the calls that it is for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::{Promise, Violation};
@@ -8,21 +8,31 @@ use crate::client::calls::{Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITE
 use crate::client::{TTL, owner};
 use crate::history::{Event, What, nanos};
 use crate::loss::Failed;
+use crate::watch::{LIST_PAUSE, PAUSE};
 
 /// How long a crowded machine may take from the end of a call to the end of its lock, which nobody waits for where the call was dropped.
 const FREED: u64 = 350_000_000;
 /// A client that has not been heard of for so long may stand still, as all of a crowded machine may.
 const SILENT: u64 = 250_000_000;
-/// The watcher pauses for 10 ms between two looks. A longer gap than this shows an overloaded machine.
-const OVERLOADED: u64 = 30_000_000;
+/// A gap between two looks of more than so many of the watcher's pauses shows an overloaded machine.
+const OVERLOADED: u32 = 3;
 /// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
 const STEP: u64 = 12_000_000_000;
+
+/// What the check has found.
+pub(super) struct Left {
+    pub(super) violations: Vec<Violation>,
+    /// How many locks the watcher saw.
+    pub(super) seen: usize,
+    /// How many of these stayed too long, and were excused by a slow release on an overloaded machine.
+    pub(super) slow: usize,
+}
 
 /// The calls of one client.
 #[derive(Default)]
 struct Calls<'a> {
     open: BTreeMap<&'a str, &'a str>,
-    /// Those that have ended a moment ago.
+    /// Those that have ended, in that order.
     done: Vec<(u64, &'a str)>,
     /// When anything was heard of it last.
     heard: u64,
@@ -30,19 +40,28 @@ struct Calls<'a> {
 
 impl Calls<'_> {
     fn needs(&self, key: &str, since: u64) -> bool {
-        let done = self.done.iter().filter(|(at, _)| *at >= since).map(|(_, call)| call);
+        let done = self.done.iter().rev().take_while(|(at, _)| *at >= since).map(|(_, call)| call);
         self.open.values().chain(done).any(|call| may_need(call, key))
     }
 }
 
 /// Looks at each lock that is seen on the server: whose it is, and whether that client has had a call for it a moment ago. Tells of
 /// each but once.
-pub(super) fn check(events: &[Event], failed: &Failed) -> Vec<Violation> {
+pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
     let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
-    let mut violations: BTreeMap<&str, Violation> = BTreeMap::new();
-    // When each value was first seen under its key.
-    let (mut first, mut looked) = (BTreeMap::<(&str, &str), u64>::new(), 0);
+    let (mut violations, mut slow) = (BTreeMap::<&str, Violation>::new(), BTreeSet::new());
+    // Since when each value may have stood under its key.
+    let mut first = BTreeMap::<(&str, &str), u64>::new();
+    let (mut looked, mut new_since) = (0, 0);
     for event in events {
+        let mut report = |id, key: &str, what| {
+            violations.entry(id).or_insert(Violation {
+                promise: Promise::Left,
+                what,
+                key: key.to_owned(),
+                at: event.at,
+            });
+        };
         if event.who != "-" {
             clients.entry(owner_of(&event.who)).or_default().heard = event.at;
         }
@@ -50,35 +69,48 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Vec<Violation> {
             What::Call(what) => drop(clients.entry(owner_of(&event.who)).or_default().open.insert(&event.who, what)),
             What::Done(_) => {
                 let calls = clients.entry(owner_of(&event.who)).or_default();
-                calls.done.retain(|(at, _)| *at + 2 * FREED > event.at);
                 calls.done.extend(calls.open.remove(&*event.who).map(|what| (event.at, what)));
             }
-            What::Looked(sent) => looked = *sent,
+            What::Looked(sent) => (new_since, looked) = (*sent, *sent),
+            // Lists may fail for some time after a fault. A lock that the fault left behind is first seen after that.
+            What::Listed(sent) => (new_since, looked) = (looked, *sent),
             What::Endless(name) => {
-                let what = format!("on the server stands {name}, which is to have an end within a day");
-                let key = key_of(name).to_owned();
-                violations.entry(name).or_insert(Violation { promise: Promise::Left, what, key, at: event.at });
+                report(
+                    name,
+                    key_of(name),
+                    format!("on the server stands {name}, which is to have an end within a day"),
+                );
             }
             What::Stands { key, token, owner, until } => {
-                let is_needed = clients.get(owner).is_none_or(|calls| {
-                    calls.heard + SILENT < looked || calls.needs(key, looked.saturating_sub(FREED))
-                });
-                let first = *first.entry((key, token)).or_insert(looked);
+                let first = *first.entry((key, token)).or_insert(new_since);
+                let Some(calls) = clients.get(owner) else {
+                    report(
+                        token,
+                        key,
+                        format!("`{key}` is held for `{owner}` ({token}), which is no client of this run"),
+                    );
+                    continue;
+                };
+                let is_needed = calls.heard + SILENT < looked || calls.needs(key, looked.saturating_sub(FREED));
                 let long = if *until > event.at + nanos(TTL) { STEP } else { FREED };
-                let from = looked.saturating_sub(long).min(first);
+                if is_needed || may_be_left(owner, key, looked.saturating_sub(long).min(first), event.at, failed) {
+                    continue;
+                }
                 let recent = looked.saturating_sub(FREED)..=event.at;
-                let is_delayed = || is_released_slowly(events, token, &recent) && is_overloaded(events, &recent);
-                if !is_needed && !may_be_left(owner, key, from, event.at, failed) && !is_delayed() {
-                    let what =
-                        format!("`{key}` is held for {owner} ({token}), which has had no call for it for a while");
-                    let key = key.clone();
-                    violations.entry(token).or_insert(Violation { promise: Promise::Left, what, key, at: event.at });
+                if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
+                    slow.insert((key, token));
+                } else {
+                    report(
+                        token,
+                        key,
+                        format!("`{key}` is held for {owner} ({token}), which has had no call for it for a while"),
+                    );
                 }
             }
             _ => {}
         }
     }
-    violations.into_values().collect()
+    Left { violations: violations.into_values().collect(), seen: first.len(), slow: slow.len() }
 }
 
 /// Whether something was in the way when this was to be given back. What was given back since a server saved its data is there again.
@@ -93,11 +125,16 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<u64>) 
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
-/// Whether the watcher was slow too. It doesn't use distlock, so a release that hangs in the client can't excuse itself.
+/// Whether the watcher was slow too. It is another process and releases nothing, so a release that hangs in the client can't excuse itself.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
-    let looks = events.iter().filter(|event| matches!(event.what, What::Looked(_)) && event.at <= *time.end());
-    let stamps: Vec<u64> = looks.map(|event| event.at).collect();
-    stamps.windows(2).any(|pair| time.contains(&pair[1]) && pair[1] - pair[0] > OVERLOADED)
+    let look = |event: &Event| match event.what {
+        What::Looked(_) => Some((event.at, PAUSE)),
+        What::Listed(_) => Some((event.at, LIST_PAUSE)),
+        _ => None,
+    };
+    let looks: Vec<_> = events.iter().filter_map(look).collect();
+    let mut pairs = looks.iter().zip(looks.iter().skip(1));
+    pairs.any(|((before, _), (at, pause))| time.contains(at) && at - before > nanos(*pause * OVERLOADED))
 }
 
 /// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any number.
@@ -131,7 +168,7 @@ mod tests {
 
     fn is_wrong(journal: &str) -> bool {
         let events = read(journal);
-        !check(&events, &Failed::of(&events)).is_empty()
+        !check(&events, &Failed::of(&events)).violations.is_empty()
     }
 
     /// A call from 10 to 50 ms, and what is seen at 600 ms.
@@ -146,6 +183,34 @@ mod tests {
         assert!(!is_wrong(
             "10 7.1 call Tried 1\n600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"
         ));
+    }
+
+    #[test]
+    fn an_unknown_owner_is_a_violation_even_during_a_fault() {
+        let seen = |owner| {
+            is_wrong(&format!("1 7.1 call Tried 1\n2 - broken server 2 9\n5 - looked 4\n5 - stands x:1 t {owner} 9\n"))
+        };
+        assert_eq!(["client-7", "client-8", ""].map(seen), [false, true, true]);
+    }
+
+    /// A call ends at 50 ms, and its lock is in a list that takes until 1.9 s.
+    fn is_listed_late(sent: u64, more: &str) -> bool {
+        let calls =
+            "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
+        is_wrong(&format!("{calls}{more}1900000000 - listed {sent}000000\n1900000000 - stands x:1 t client-7 0\n"))
+    }
+
+    #[test]
+    fn a_listed_lock_counts_from_the_start_of_the_list() {
+        assert!(is_listed_late(1_890, ""));
+        assert!(!is_listed_late(40, ""));
+    }
+
+    #[test]
+    fn a_fault_excuses_a_listed_lock_only_since_the_last_list_without_it() {
+        let fault = "45000000 - broken server 40000000 45000000\n";
+        assert!(!is_listed_late(1_890, &format!("{fault}30000000 - listed 30000000\n")));
+        assert!(is_listed_late(1_890, &format!("{fault}900000000 - listed 900000000\n")));
     }
 
     #[test]

@@ -25,6 +25,7 @@ mod results;
 
 use harness::holders::{Hold, holds};
 
+use self::left::Left;
 use crate::history::{Event, What, leased, read};
 use crate::loss::Failed;
 
@@ -65,6 +66,10 @@ pub(crate) struct Checked {
     pub(crate) operations: usize,
     /// How often a holder was compared with what stood on the server.
     pub(crate) compared: usize,
+    /// How many locks the watcher saw in the store.
+    pub(crate) seen: usize,
+    /// How many of these outlasted their calls, and were excused by a slow release on an overloaded machine.
+    pub(crate) slow: usize,
     /// How many calls ended as lost, and were checked for that.
     pub(crate) lost: usize,
     /// For how many keys the result of a call was saved.
@@ -102,7 +107,8 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     violations.extend(counters::check(&events, &forgotten));
     let (overlong, compared) = leases::check(&holds, &events, &leased, &failed);
     violations.extend(overlong);
-    violations.extend(left::check(&events, &failed));
+    let Left { violations: left, seen, slow } = left::check(&events, &failed);
+    violations.extend(left);
     let (lost, untrue) = ends::check(&events, &failed);
     violations.extend(untrue);
     let (saved, not_once) = results::check(&holds, &events, &leased, &failed);
@@ -110,7 +116,20 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     violations.extend(events.iter().filter_map(after_deadline));
     violations.sort_by_key(|violation| violation.at);
     let exempt = Exempt { time: failed.share_of_time(&events), pairs: (fences.exempt, fences.pairs) };
-    Checked { events, holds, excused, late: fences.late, exempt, operations, compared, lost, saved, violations }
+    Checked {
+        events,
+        holds,
+        excused,
+        late: fences.late,
+        exempt,
+        operations,
+        compared,
+        seen,
+        slow,
+        lost,
+        saved,
+        violations,
+    }
 }
 
 /// The number of the client that holds.
