@@ -77,24 +77,31 @@ pub(crate) fn test() -> Result<(), String> {
     } else {
         format!("{TESTS} -- --skip redis::native:: --skip coordination::kubernetes::")
     };
-    side_by_side(|| in_order(&[("tests", &tests)]).and_then(|()| random_faults()), BACKGROUND)?;
+    side_by_side(|| in_order(&[("tests", &tests)]).and_then(|()| random_faults(has_new_servers)), BACKGROUND)?;
     if !has_new_servers {
         println!(
-            "NOT RUN without micromamba: `valkey::*`, `redis8::*` and `kubernetes::*` of the behaviour suite, and these:"
+            "NOT RUN without micromamba: `valkey::*`, `redis8::*` and `kubernetes::*` of the behaviour suite, random faults on Kubernetes, and these:"
         );
         in_order(&[("list", cargo!(test "--quiet --test it -- --list redis::native:: coordination::kubernetes::"))])?;
     }
     Ok(())
 }
 
-fn random_faults() -> Result<(), String> {
-    let steps = ["single", "sentinel", "cluster", "redlock", "postgres"].map(|topology| {
-        (
-            format!("random faults: {topology}"),
-            format!("distlock-robustness --topology {topology} --minutes 0.25 --clients 3 --seed 1"),
-        )
-    });
-    at_once(&steps.each_ref().map(|(name, line)| (name.as_str(), line.as_str())))
+/// The topologies of one group run at once. etcd, ZooKeeper and Kubernetes each need most of a core.
+fn random_faults(has_kubernetes: bool) -> Result<(), String> {
+    let run = |group: &[&str]| {
+        let step = |topology| {
+            (
+                format!("random faults: {topology}"),
+                format!("distlock-robustness --topology {topology} --minutes 0.25 --clients 3 --seed 1"),
+            )
+        };
+        let steps: Vec<_> = group.iter().map(step).collect();
+        at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
+    };
+    run(&["single", "sentinel", "cluster", "redlock", "postgres"])?;
+    run(&["etcd", "zookeeper"])?;
+    if has_kubernetes { run(&["kubernetes"]) } else { Ok(()) }
 }
 
 pub(crate) fn full() -> Result<(), String> {
