@@ -52,11 +52,16 @@ impl Report {
 
     /// Whether there was enough of everything for the run to prove something.
     pub(crate) fn is_enough(&self) -> bool {
-        let has_much = self.checked.holds.len() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
+        let has_much = self.holds_during_faults() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
         has_much
             && self.has_checked_releases()
             && !self.checked.exempt.is_above(MOST_EXEMPT)
             && self.coverage().missing().is_empty()
+    }
+
+    fn holds_during_faults(&self) -> usize {
+        let last = self.checked.events.iter().rfind(|event| matches!(event.what, What::Fault(_)));
+        self.checked.holds.iter().filter(|hold| last.is_none_or(|last| hold.from <= last.at)).count()
     }
 
     fn has_checked_releases(&self) -> bool {
@@ -170,6 +175,13 @@ mod tests {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
         assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooLittle);
         assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+    }
+
+    #[test]
+    fn holds_after_the_last_fault_prove_nothing() {
+        let mut report = with_locks(100, 0);
+        report.checked.events.splice(..0, crate::history::read("0 - fault no more"));
+        assert_eq!(report.verdict(None), Verdict::TooLittle);
     }
 
     #[test]

@@ -22,6 +22,8 @@ const SLACK: Duration = Duration::from_secs(5);
 const LARGEST_STEP: Duration = Duration::from_secs(5);
 /// For how long a server remembers who waited, and what a writer that tries again has left.
 const FORGET: Duration = Duration::from_secs(20);
+/// For how long the clients go on after the last fault. Where they share their links, faults excuse nearly every leftover lock before that.
+const FAULT_FREE: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
@@ -76,16 +78,18 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
     let until = Instant::now() + time;
     let broken = async {
-        tokio::join!(
+        let made = tokio::join!(
             inject::break_clients(&world, &mut clients, &plan.of_clients, until),
             inject::break_servers(&world, &plan.of_servers, until),
-        )
+        );
+        world.note("fault no more");
+        tokio::time::sleep(FAULT_FREE).await;
+        made
     };
     let (of_clients, of_servers) = tokio::select! {
         made = broken => made,
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
     };
-    world.note("fault no more");
     let mut leftovers = stopped(clients).await;
     // With a fault planted, what is left says nothing new.
     leftovers.extend(not_free(&world).await);
