@@ -100,7 +100,8 @@ fn random_faults(has_kubernetes: bool) -> Result<(), String> {
         at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
     };
     run(&["single", "sentinel", "cluster", "redlock", "postgres"])?;
-    run(&["etcd", "zookeeper"])?;
+    run(&["etcd"])?;
+    run(&["zookeeper"])?;
     if has_kubernetes { run(&["kubernetes"]) } else { Ok(()) }
 }
 
