@@ -16,6 +16,7 @@ mod admit;
 mod nested;
 mod fencing;
 mod frames;
+mod holders;
 mod blocking;
 mod guard;
 mod release;
@@ -23,11 +24,11 @@ mod engine;
 
 pub(crate) use self::acquire::acquire_guard;
 pub(crate) use self::engine::Engine;
+pub(crate) use self::frames::HeldLocks;
 #[cfg(feature = "test-util")]
 pub(crate) use self::frames::held;
 #[cfg(test)]
 pub(crate) use self::frames::innermost;
-pub(crate) use self::frames::{HeldLocks, poll_finishing};
 pub use self::guard::LockGuard;
 pub use self::outcome::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 #[cfg(feature = "idempotent")]

@@ -183,15 +183,21 @@ impl LockManager {
         self.engine.store.clone()
     }
 
-    /// Ends the lock manager. New calls and waiting calls fail with [`LockError::ShuttingDown`]. Functions that hold a lock may
-    /// go on for the time of `deadline`. Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
+    /// Ends the lock manager. Holders of its locks may go on for the time of `deadline`, and may take and wait for further locks.
+    /// Then they are stopped with [`LostReason::Shutdown`](crate::LostReason::Shutdown), and all locks are freed.
+    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. All other calls, new or waiting, fail at once with
+    /// [`LockError::ShuttingDown`].
     ///
-    /// [`Lease::stopping`](crate::Lease::stopping) tells them of the shutdown. Until the deadline, a running function with `on_drop = finish` can still take further locks.
+    /// These are holders:
     ///
-    /// These count as running functions, too: a guard, a dropped call with `on_drop = finish`, and a closure of
-    /// [`Lease::spawn_blocking`](crate::Lease::spawn_blocking). Functions with `on_lost = finish` aren't stopped,
-    /// but their locks are freed. If the store can't be reached, this returns about two seconds after the deadline, and the locks
-    /// expire.
+    /// - A locked function, a future under [`run`](LockRequest::run), and a [leader](LockRequest::lead). That includes a dropped call with
+    ///   `on_drop = finish`, but no task that they spawn.
+    /// - A closure of [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
+    /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task to which the guard was moved can't take
+    ///   further locks.
+    ///
+    /// Guards, closures and functions with `on_lost = finish` aren't stopped, but their locks are freed. If the store can't be reached,
+    /// this returns about two seconds after the deadline, and the locks expire.
     ///
     /// # Cancel safety
     ///

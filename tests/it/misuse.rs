@@ -63,8 +63,10 @@ async fn a_function_that_never_runs_says_so_as_one_error() {
     assert!(locks.scope(send_mail("1")).await);
     locks.shutdown(Duration::ZERO).await;
     assert!(!locks.scope(send_mail("1")).await && !locks.scope(send_mail("2")).await);
-    let errors = log.take(Level::ERROR);
-    assert!(matches!(errors.as_slice(), [one] if one.contains("shutting down")), "{errors:?}");
+    assert_eq!(locks.lock("k").lead(|_| async {}).await.unwrap(), None);
+    let told = std::mem::take(&mut *log.0.lock().unwrap());
+    let told: Vec<_> = told.iter().filter(|(level, _)| *level <= Level::INFO).collect();
+    assert!(matches!(told.as_slice(), [(Level::INFO, one)] if one.contains("shutting down")), "{told:?}");
 }
 
 #[tokio::test]

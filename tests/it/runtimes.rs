@@ -19,8 +19,9 @@ fn a_retry_survives_the_end_of_its_runtime() {
 #[test]
 fn the_memory_store_needs_no_runtime() {
     let locks = LockManager::in_memory();
-    let _guard = locks.lock("k").acquire().now_or_never().unwrap().unwrap();
+    let guard = locks.lock("k").acquire().now_or_never().unwrap().unwrap();
     assert!(!matches!(locks.lock("k").retry(3).acquire().now_or_never(), Some(Ok(_))));
     locks.shutdown(Duration::ZERO).now_or_never();
+    drop(guard);
     assert!(locks.lock("l").acquire().now_or_never().unwrap().is_err());
 }

@@ -21,12 +21,11 @@ use crate::{LockError, events};
 /// # Cancel safety
 ///
 /// If the future is dropped, the watchdog releases what a request has left in the store.
+#[allow(clippy::manual_async_fn, reason = "an async function would store its arguments twice")]
 pub(super) fn acquire(
     engine: Arc<Engine>,
     acquisition: Acquisition,
 ) -> impl Future<Output = Result<LockGuard, NoLock>> {
-    let came_in_time = engine.ensure_open().is_ok();
-    // An async function would store its arguments twice.
     async move {
         let search = Search::begin(acquisition.reporter());
         // Box the rare paths to keep the future small.
@@ -36,7 +35,7 @@ pub(super) fn acquire(
             None => find(engine, &acquisition).await,
         };
         end(search, &found);
-        if let (Err(NoLock::Failed(error @ LockError::ShuttingDown)), false) = (&found, came_in_time) {
+        if let Err(NoLock::Failed(error @ LockError::ShuttingDown)) = &found {
             events::not_run(acquisition.request.context.function, error);
         }
         found
@@ -46,11 +45,14 @@ pub(super) fn acquire(
 /// The same for a guard. It could outlive the lock of the calling function, and so it never uses that.
 pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, LockError> {
     let search = Search::begin(acquisition.reporter());
+    // If later guards counted, a loop that hands its guards to other tasks would start new work until the deadline.
+    let makes_a_holder = !engine.is_closing();
     let found = match NestedCall::of(&engine, &acquisition.request) {
         Some(nested) => Err(nested.refusal_of_guard().into()),
         None => find(engine, &acquisition).await,
     };
     end(search, &found);
+    let found = if makes_a_holder { found.map(LockGuard::counted) } else { found };
     found.map_err(|why| match why {
         NoLock::Failed(error) => error,
         // A guard can't be answered by a result, so it never asks for one.

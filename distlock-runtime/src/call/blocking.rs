@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use super::frames::HeldLocks;
+use super::holders;
 use crate::lease::Lease;
 use crate::{LockError, LostReason, task};
 
@@ -59,7 +60,7 @@ impl Lease {
             // The closure may have waited for a thread.
             lease.ensure_held()?;
             let _retentions = (own.ok_or_else(|| lease.lost_error(LostReason::Released))?, outer);
-            Ok(span.in_scope(work))
+            Ok(holders::run_blocking(lease, || span.in_scope(work)))
         };
         let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(locked))));
         match Handle::try_current() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::frames;
+use super::holders::{self, Guards};
 use crate::admission::{Admission, Lane};
 use crate::clock::Time;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
@@ -40,10 +40,14 @@ pub(crate) struct Engine {
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
+    pub(super) guards: Arc<Guards>,
+    /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
+    /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a lock.
+    is_closed: AtomicBool,
     /// How many calls are acquiring, holding or releasing.
     calls: AtomicUsize,
-    /// Notified of the closing and, from then on, of each call that ends.
+    /// Notified of both steps of a shutdown and, from the first on, of each call that ends.
     changed: Notify,
 }
 
@@ -64,7 +68,9 @@ impl Engine {
             failures,
             listener: None,
             shown_keys: ShownKeys::default(),
+            guards: Arc::default(),
             is_closing: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
             calls: AtomicUsize::new(0),
             changed: Notify::new(),
         }
@@ -131,18 +137,23 @@ impl Engine {
         Entered { engine: self, lane: Lane::New, waiting: None }
     }
 
+    /// Fails if a shutdown refuses the caller.
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;
-        // A server that drains its requests doesn't wait for detached calls, and these may need further locks to finish.
-        let is_closed = self.is_closing.load(Ordering::SeqCst) && !frames::is_finishing(self.number);
-        if is_closed { Err(LockError::ShuttingDown) } else { Ok(()) }
+        // A holder may need further locks to finish its work.
+        let is_refused = self.is_closing() && (self.is_closed.load(Ordering::SeqCst) || !holders::is_holder(self));
+        if is_refused { Err(LockError::ShuttingDown) } else { Ok(()) }
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::SeqCst)
     }
 
     /// Waits for some time.
     ///
     /// # Errors
     ///
-    /// [`LockError::ShuttingDown`] as soon as the lock manager closes.
+    /// [`LockError::ShuttingDown`] as soon as a shutdown refuses the caller.
     pub(crate) async fn pause(&self, time: Duration) -> Result<(), LockError> {
         self.watchdog.timeout(time, self.closed())?.await.map_or(Ok(()), Err)
     }
@@ -176,14 +187,12 @@ impl Engine {
     }
 
     async fn closed(&self) -> LockError {
-        loop {
-            let mut changed = pin!(self.changed.notified());
-            changed.as_mut().enable();
-            if let Err(error) = self.ensure_open() {
-                return error;
-            }
-            changed.await;
-        }
+        self.when(|| self.ensure_open().err()).await
+    }
+
+    /// Returns once a shutdown has begun, also to a holder.
+    pub(crate) async fn closing(&self) {
+        self.when(|| self.is_closing().then_some(())).await;
     }
 
     pub(crate) async fn shutdown(&self, deadline: Duration) {
@@ -193,7 +202,10 @@ impl Engine {
         let until = Time::now().saturating_add(deadline);
         self.wait_for(deadline, self.idle()).await;
 
+        // In this order: a lock that comes too late for `lose_all` is refused.
+        self.is_closed.store(true, Ordering::SeqCst);
         let stopped = self.watchdog.lose_all(LostReason::Shutdown);
+        self.changed.notify_waiters();
         // Most functions that were stopped release their locks themselves. This does it for those that nobody polls.
         if !self.wait_for(GRACE, self.idle()).await {
             for lease in stopped.iter().filter(|lease| !lease.has_ended()) {
@@ -216,11 +228,16 @@ impl Engine {
 
     /// Returns once no call is under way.
     async fn idle(&self) {
+        self.when(|| (self.calls.load(Ordering::SeqCst) == 0).then_some(())).await;
+    }
+
+    /// Repeats `check` after each notification of `changed`, until it returns a value.
+    async fn when<T>(&self, check: impl Fn() -> Option<T>) -> T {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            if self.calls.load(Ordering::SeqCst) == 0 {
-                return;
+            if let Some(value) = check() {
+                return value;
             }
             changed.await;
         }
@@ -259,7 +276,7 @@ impl Entered {
 impl Drop for Entered {
     fn drop(&mut self) {
         self.engine.calls.fetch_sub(1, Ordering::SeqCst);
-        if self.engine.is_closing.load(Ordering::SeqCst) {
+        if self.engine.is_closing() {
             self.engine.changed.notify_waiters();
         }
     }

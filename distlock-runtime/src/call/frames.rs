@@ -18,10 +18,6 @@ thread_local! {
     static FRAMES: RefCell<Vec<Frame>> = const { RefCell::new(Vec::new()) };
 }
 
-tokio::task_local! {
-    static FINISHING: ();
-}
-
 #[derive(Clone)]
 struct Frame {
     /// The number of the engine. A reference to it would be counted by all threads at every poll.
@@ -82,16 +78,6 @@ impl HeldLocks {
 pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
     let matches = |frame: &&Frame| frame.engine == engine && frame.task == task::try_id() && is_wanted(&frame.lease);
     FRAMES.try_with(|frames| frames.borrow().iter().rfind(matches).map(|frame| frame.lease.clone())).ok().flatten()
-}
-
-/// Polls a function with `on_drop = finish`.
-pub(crate) fn poll_finishing<T>(poll: impl FnOnce() -> T) -> T {
-    FINISHING.sync_scope((), poll)
-}
-
-/// Whether the caller is such a function, and still holds a lock of this engine.
-pub(super) fn is_finishing(engine: u64) -> bool {
-    FINISHING.try_with(|()| ()).is_ok() && find(engine, Lease::is_held).is_some()
 }
 
 impl Lease {

@@ -6,6 +6,7 @@ use std::{fmt, mem};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::engine::{Engine, Entered};
+use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::clock::Time;
 use crate::lease::{LOCK_WAS_LOST, Lease, Progress, release};
@@ -46,6 +47,8 @@ pub struct LockGuard {
     nested_locks: Vec<NestedLock>,
     /// The locks that a nested call has acquired on top of those of the outer calls.
     added: Option<Box<LockGuard>>,
+    /// Boxed to keep the futures of locked functions small, which never have one.
+    counted: Option<Box<CountedGuard>>,
 }
 
 /// Keeps other nested calls of the same function waiting, until it's dropped.
@@ -67,16 +70,23 @@ impl LockGuard {
             front: None,
             nested_locks: Vec::new(),
             added: None,
+            counted: None,
         }
     }
 
-    /// Reports that the lock was acquired. If the lock manager has closed meanwhile, the lock is released.
+    /// Reports that the lock was acquired. If a shutdown refuses the caller by now, the lock is released.
     pub(super) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
         // The application's log may panic. Then this guard releases the lock.
         self.lease.acquisition().reporter().acquired(self.lease.any_fencing_token());
         self.call.engine.ensure_open()?;
         Ok(self)
+    }
+
+    /// Lets the calling task take further locks during a shutdown, until this guard is dropped.
+    pub(super) fn counted(mut self) -> LockGuard {
+        self.counted = Some(Box::new(self.call.engine.guards.count()));
+        self
     }
 
     /// A guard of a nested call. The outer calls keep their locks when it ends.
@@ -252,7 +262,7 @@ impl LockGuard {
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else { return false };
         // An idempotent call leaves its result, if it has one. An open transaction keeps other callers from the lock only in the store.
         let stays_here = terms.idempotent.is_none() && !self.lease.is_held_in_transaction();
-        let is_fresh = remaining > terms.ttl / 2 && stays_here && self.call.engine.ensure_open().is_ok();
+        let is_fresh = remaining > terms.ttl / 2 && stays_here && !self.call.engine.is_closing();
         let Some(hand_overs) = hand_overs.next().filter(|_| is_fresh && front.queue().waiting() > 0) else {
             return false;
         };
@@ -284,6 +294,7 @@ impl LockGuard {
             front: self.front.take(),
             nested_locks: mem::take(&mut self.nested_locks),
             added: self.added.take(),
+            counted: None,
         }
     }
 }

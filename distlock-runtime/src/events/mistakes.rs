@@ -3,21 +3,25 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, Once, PoisonError};
 
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::LockError;
 
-/// A function did not run, and nothing was sent for it. Its caller gets the error, but `or_else` may drop it.
+/// A function did not run. Its caller gets the error, but `or_else` may drop it.
 ///
 /// A key or an option that can't be used may come from an end user, and so again and again. The key stays out of the log. All other
-/// reasons are mistakes in the program, and stay: no manager, or one that was shut down before. Each function says them once.
+/// reasons stay, so each function says them once. A shutdown is part of every deployment, and the rest are mistakes in the program.
 pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
     static TOLD: Mutex<BTreeSet<(Option<&'static str>, &'static str)>> = Mutex::new(BTreeSet::new());
 
     if let LockError::InvalidKey { reason, .. } | LockError::InvalidOption { reason, .. } = error {
         warn!(target: "distlock", function, kind = error.label(), reason, "function did not run");
     } else if TOLD.lock().unwrap_or_else(PoisonError::into_inner).insert((function, error.label())) {
-        error!(target: "distlock", function, %error, "function did not run, and won't until this is fixed");
+        if matches!(error, LockError::ShuttingDown) {
+            info!(target: "distlock", function, "function did not run, because the lock manager is shutting down");
+        } else {
+            error!(target: "distlock", function, %error, "function did not run, and won't until this is fixed");
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use tracing::instrument::WithSubscriber;
 use tracing::{Dispatch, Instrument, Span};
 
 use super::{LockManager, scope};
-use crate::call::{HeldLocks, poll_finishing};
+use crate::call::HeldLocks;
 use crate::{events, task};
 
 /// Lets `call` run to its end if it is dropped after its function has `started`.
@@ -127,6 +127,6 @@ impl<F: Future> Future for Marked<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         self.started.0.store(true, Ordering::Relaxed);
-        poll_finishing(|| self.project().body.poll(cx))
+        self.project().body.poll(cx)
     }
 }

@@ -38,7 +38,10 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn ping(&self) -> Result<(), LockError> {
-        self.engine.ensure_open()?;
+        self.engine.watchdog.ensure_running()?;
+        if self.engine.is_closing() {
+            return Err(LockError::ShuttingDown);
+        }
         let mut by_shard = BTreeMap::new();
         for number in 0..SAMPLES {
             let key = sample(number)?;

@@ -1,9 +1,13 @@
 //! Leader election.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
+
 use super::LockRequest;
-use crate::call::{LeaseCell, Prepared, by_outcome, run};
+use crate::call::{Engine, LeaseCell, Prepared, by_outcome, run};
+use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 
@@ -17,8 +21,8 @@ impl LockRequest {
     /// `.await`, and this campaigns again. With [`OnLost::Finish`](crate::OnLost::Finish), the task has to return first.
     ///
     /// When the task returns, the lock goes to the next candidate at once, and this returns its output. Have the task return after
-    /// [`Lease::stopping`], so that it can clean up during a [shutdown](crate::LockManager::shutdown). A shutdown that finds no task running,
-    /// or has to stop it at its deadline, gives `None`.
+    /// [`Lease::stopping`], so that it can clean up during a [shutdown](crate::LockManager::shutdown), also under further locks. A shutdown
+    /// that finds no task running, or has to stop it at its deadline, gives `None`.
     ///
     /// # Errors
     ///
@@ -52,24 +56,35 @@ impl LockRequest {
         let LockRequest { engine, keys, options } = self;
         let options = options.leading()?;
         engine.watchdog.ensure_not_forked()?;
-        let mut ready = engine.ensure_open();
-        while ready.is_ok() {
+        while !engine.is_closing() {
             let request = LockRequest { engine: engine.clone(), keys: keys.clone(), options };
             let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
             let lease = || cell.get().cloned().unwrap_or_else(Lease::none);
             let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
-            match run(|| Ok(prepared), async { Ok(task(lease()).await) }, by_outcome()).await {
+            let campaign = run(|| Ok(prepared), async { Ok(task(lease()).await) }, by_outcome());
+            match until_shutdown(&engine, &cell, pin!(campaign)).await {
                 // The lease outlasts the task while one of its `spawn_blocking` closures runs.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => return Ok(Some(output)),
                 Ok(_) | Err(LockError::Lost { .. } | LockError::Store { .. } | LockError::ShuttingDown) => {}
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
-            ready = engine.pause(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0)).await;
+            let next = Time::now().saturating_add(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0));
+            engine.until(next, engine.closing()).await?;
         }
-        match ready {
-            Err(LockError::ShuttingDown) => Ok(None),
-            other => other.map(|()| None),
-        }
+        Ok(None)
+    }
+}
+
+/// Ends a holder's campaign when a shutdown begins, unless it has won. The shutdown would otherwise wait for it until the deadline.
+async fn until_shutdown<T>(
+    engine: &Engine,
+    won: &LeaseCell,
+    campaign: impl Future<Output = Result<T, LockError>> + Unpin,
+) -> Result<T, LockError> {
+    match select(campaign, pin!(engine.closing())).await {
+        Either::Left((outcome, _)) => outcome,
+        Either::Right(_) if won.get().is_none() && engine.ensure_open().is_ok() => Err(LockError::ShuttingDown),
+        Either::Right(((), campaign)) => campaign.await,
     }
 }

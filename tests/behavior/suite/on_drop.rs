@@ -11,6 +11,7 @@ tests![
     outer_call_does_not_wait(Results),
     shutdown_waits(Results),
     closure_keeps_the_locks,
+    closure_takes_locks_during_a_shutdown,
     result_is_saved_while_closure_runs(Results)
 ];
 
@@ -85,6 +86,16 @@ async fn closure_keeps_the_locks(cx: &Context) {
     body.finish();
     shutdown.await;
     assert_eq!([cx.holders("outer").await, cx.holders("k").await], [0, 0]);
+}
+
+async fn closure_takes_locks_during_a_shutdown(cx: &Context) {
+    let guard = hold(cx.locks.lock("k")).await;
+    let mut shutdown = cx.locks.shutdown(LONG).boxed();
+    poll_until(&mut shutdown, yield_now()).await;
+    let closure = block(guard.lease(), cx.locks.lock("further").run(returns(7)).boxed());
+    drop(guard);
+    assert_eq!(closure.await.unwrap(), 7);
+    shutdown.await;
 }
 
 async fn result_is_saved_while_closure_runs(cx: &Context) {

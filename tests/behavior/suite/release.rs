@@ -9,6 +9,7 @@ tests![
     on_panic,
     panic_drops_the_whole_body,
     shutdown_lets_bodies_finish,
+    shutdown_lets_nested_calls_wait,
     shutdown_frees_only_its_own_locks
 ];
 
@@ -96,8 +97,26 @@ async fn shutdown_lets_bodies_finish(cx: &Context) {
         let locks = cx.locks.clone();
         tokio::spawn(async move { locks.shutdown(LONG).await });
         assert!(matches!(retrying.await.unwrap(), Err(LockError::ShuttingDown)));
-        assert!(matches!(cx.locks.lock("new").acquire().await, Err(LockError::ShuttingDown)));
-        assert_eq!(cx.locks.lock("k").run(returns(7)).await.unwrap(), 7, "a nested call still runs");
+        assert!(matches!(tokio::spawn(cx.locks.lock("new").acquire()).await.unwrap(), Err(LockError::ShuttingDown)));
+        assert_eq!(cx.locks.lock("k").run(returns(7)).await.unwrap(), 7, "a reentrant call still runs");
+        assert_eq!(cx.locks.lock("new").run(returns(8)).await.unwrap(), 8, "a holder takes further locks");
+    })
+    .await;
+}
+
+async fn shutdown_lets_nested_calls_wait(cx: &Context) {
+    let holder = hold(cx.other.lock("inner")).await;
+    // The nested call waits behind this one, and inherits its place in the store's queue.
+    let ahead = start(cx.locks.lock("inner").wait(LONG).run(returns(1)).boxed()).await;
+    under(cx.locks.lock("outer"), async {
+        let mut nested = cx.locks.lock("inner").wait(LONG).run(returns(2)).boxed();
+        poll_until(&mut nested, yield_now()).await;
+        let locks = cx.locks.clone();
+        tokio::spawn(async move { locks.shutdown(LONG).await });
+        assert!(matches!(ahead.await.unwrap(), Err(LockError::ShuttingDown)));
+        let (outcome, released) = tokio::join!(nested, holder.release());
+        released.unwrap();
+        assert_eq!(outcome.unwrap(), 2);
     })
     .await;
 }

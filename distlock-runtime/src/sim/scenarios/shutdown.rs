@@ -1,8 +1,11 @@
-//! What a shutdown waits for, and for how long.
+//! What a shutdown waits for, for how long, and who still gets locks.
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::*;
+use crate::sim::here;
+use crate::{LockRequest, OnLost};
 
 /// Begins a shutdown at 100 ms. Returns when it ended.
 async fn shut_down(locks: &LockManager, deadline: Duration) -> Duration {
@@ -46,5 +49,101 @@ fn an_outage_adds_two_seconds() {
         let _guard = locks.lock("k").acquire().await.unwrap();
         store.fail(u32::MAX);
         assert_eq!(shut_down(&locks, ms(5_000)).await, ms(7_100));
+    });
+}
+
+/// Works for a second, and then for another one under a further lock.
+async fn job(locks: &LockManager, key: &str) -> Result<(), LockError> {
+    work(ms(1_000)).await?;
+    locks.lock(key).run(work(ms(1_000))).await
+}
+
+#[test]
+fn holders_take_further_locks() {
+    scenario(async |locks, _| {
+        let function = locks.lock("function").run(job(&locks, "a"));
+        let leader = locks.lock("leader").lead(|_| job(&locks, "b"));
+        let (function, leader, new, ended) =
+            tokio::join!(function, leader, job(&locks, "c"), shut_down(&locks, ms(10_000)));
+        assert!(matches!((&function, &leader), (Ok(()), Ok(Some(Ok(()))))), "{function:?} {leader:?}");
+        assert!(matches!(new, Err(LockError::ShuttingDown)), "{new:?}");
+        assert_eq!(ended, ms(2_000));
+    });
+}
+
+#[test]
+fn a_task_takes_further_locks_while_it_has_an_earlier_guard() {
+    scenario(async |locks, _| {
+        let task = async |locks: LockManager, key: &'static str| {
+            let first = locks.lock(format!("{key}:first")).acquire().await.unwrap();
+            let second = locks.lock(key).acquire().await.unwrap();
+            drop(first);
+            work(ms(1_000)).await.unwrap();
+            let later = locks.lock(format!("{key}:later")).acquire().await.unwrap();
+            assert!(matches!(locks.ping().await, Err(LockError::ShuttingDown)));
+            let spawned = here().spawn(locks.lock("spawned").acquire()).await.unwrap();
+            assert!(matches!(spawned, Err(LockError::ShuttingDown)), "{spawned:?}");
+            drop(second);
+            assert!(matches!(locks.lock("last").acquire().await, Err(LockError::ShuttingDown)));
+            drop(later);
+        };
+        let spawned = here().spawn(task(locks.clone(), "task"));
+        let (spawned, (), ended) = tokio::join!(spawned, task(locks.clone(), "main"), shut_down(&locks, ms(10_000)));
+        assert_eq!((spawned.is_ok(), ended), (true, ms(1_000)));
+    });
+}
+
+/// Calls that wait for the lock `busy` in each way.
+fn patient(locks: &LockManager) -> [LockRequest; 3] {
+    let wait = ms(60_000);
+    [locks.lock("busy").wait(wait), locks.lock("busy").retry(u32::MAX), locks.lock_all(["a", "busy"]).wait(wait)]
+}
+
+#[test]
+fn nested_calls_go_on_waiting() {
+    for way in 0..3 {
+        scenario(async |locks, store| {
+            let other = manager(&store).await;
+            let busy = here().spawn(other.lock("busy").run(work(ms(3_000))));
+            sleep(ms(1)).await;
+            let nested = patient(&locks).into_iter().nth(way).unwrap().run(work(ms(0)));
+            let (outcome, ended) = tokio::join!(locks.lock("k").run(nested), shut_down(&locks, ms(20_000)));
+            assert!(outcome.is_ok() && busy.is_finished() && ended < ms(20_000), "{way}: {outcome:?} at {ended:?}");
+        });
+    }
+}
+
+#[test]
+fn the_deadline_ends_the_wait_of_a_holder_that_is_not_stopped() {
+    scenario(async |locks, store| {
+        let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
+        let refused = async |request: LockRequest| {
+            assert!(matches!(request.run(hang()).await, Err(LockError::ShuttingDown)));
+            assert_eq!(age(), ms(10_100));
+        };
+        let function = locks.lock("function").on_lost(OnLost::Finish).run(async {
+            join_all(patient(&locks).map(refused)).await;
+            Ok::<_, LockError>(())
+        });
+        let guard = async {
+            let _guard = locks.lock("guard").acquire().await.unwrap();
+            join_all(patient(&locks).map(refused)).await;
+            refused(locks.lock("free")).await;
+        };
+        tokio::join!(function, guard, shut_down(&locks, ms(10_000))).0.unwrap();
+    });
+}
+
+#[test]
+fn a_holder_does_not_campaign() {
+    scenario(async |locks, store| {
+        let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
+        let function = locks.lock("k").run(async {
+            let waiting = locks.lock("busy").lead(|_| hang()).await?;
+            let new = locks.lock("free").lead(|_| hang()).await?;
+            Ok::<_, LockError>(waiting.or(new))
+        });
+        let (outcome, ended) = tokio::join!(function, shut_down(&locks, ms(10_000)));
+        assert_eq!((outcome.unwrap().is_none(), ended), (true, ms(100)));
     });
 }

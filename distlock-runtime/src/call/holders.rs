@@ -1,0 +1,71 @@
+//! Who counts as a holder during a shutdown, and may therefore take further locks.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, ThreadId};
+
+use tokio::task;
+
+use super::engine::Engine;
+use super::frames;
+use crate::lease::Lease;
+
+tokio::task_local! {
+    static BLOCKING: Lease;
+}
+
+/// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a task with a guard.
+pub(super) fn is_holder(engine: &Engine) -> bool {
+    frames::find(engine.number, Lease::is_held).is_some()
+        || BLOCKING.try_with(Lease::is_held).unwrap_or(false)
+        || engine.guards.counts().contains_key(&Caller::current())
+}
+
+/// Runs a blocking closure as a holder.
+pub(super) fn run_blocking<T>(lease: Lease, work: impl FnOnce() -> T) -> T {
+    BLOCKING.sync_scope(lease, work)
+}
+
+/// How many guards each caller has acquired, and not yet dropped. A guard can't tell when it moves to another task.
+#[derive(Default)]
+pub(super) struct Guards(Mutex<HashMap<Caller, usize>>);
+
+impl Guards {
+    pub(super) fn count(self: &Arc<Self>) -> CountedGuard {
+        let caller = Caller::current();
+        *self.counts().entry(caller).or_default() += 1;
+        CountedGuard { guards: self.clone(), caller }
+    }
+
+    fn counts(&self) -> MutexGuard<'_, HashMap<Caller, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts a guard until this is dropped.
+pub(super) struct CountedGuard {
+    guards: Arc<Guards>,
+    caller: Caller,
+}
+
+impl Drop for CountedGuard {
+    fn drop(&mut self) {
+        let mut counts = self.guards.counts();
+        if let Some(count @ 2..) = counts.remove(&self.caller) {
+            counts.insert(self.caller, count - 1);
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Caller {
+    Task(task::Id),
+    /// The future of `block_on`, such as `main`, is no task.
+    Thread(ThreadId),
+}
+
+impl Caller {
+    fn current() -> Caller {
+        task::try_id().map_or_else(|| Caller::Thread(thread::current().id()), Caller::Task)
+    }
+}
