@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::output::printable;
+use crate::variables::unquoted;
 
 const EXIT_CODES: &str = "Exit codes:
   0    success
@@ -78,6 +79,7 @@ pub(crate) enum Command {
 #[derive(Args)]
 pub(crate) struct Run {
     /// Annotated functions with the same key exclude the command
+    #[arg(value_parser = name)]
     pub(crate) key: String,
     /// How long the lock stays held after a crash. It is renewed while the command runs
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
@@ -99,38 +101,34 @@ pub(crate) struct Run {
     pub(crate) command: Vec<OsString>,
 }
 
+// `connect.rs` reads the variables, because clap can't clean them.
+#[allow(clippy::doc_markdown, reason = "these comments are the help text")]
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
 pub(crate) struct Store {
-    /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable
-    #[arg(long, global = true, env = "DISTLOCK_URL", hide_env_values = true)]
+    /// Such as `redis://host`. Other users can see an argument, so pass a password in the variable [env: DISTLOCK_URL]
+    #[arg(long, global = true)]
     pub(crate) url: Option<String>,
-    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:`
-    #[arg(
-        long = "store-prefix",
-        id = "store-prefix",
-        global = true,
-        env = "DISTLOCK_STORE_PREFIX",
-        value_name = "PREFIX"
-    )]
+    /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env: DISTLOCK_STORE_PREFIX]
+    #[arg(long = "store-prefix", id = "store-prefix", global = true, value_name = "PREFIX", value_parser = name)]
     pub(crate) prefix: Option<String>,
-    /// How many replicas of Redis must confirm a lock
-    #[arg(long, global = true, env = "DISTLOCK_REPLICA_ACKS", value_name = "NUMBER")]
+    /// How many replicas of Redis must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
+    #[arg(long, global = true, value_name = "NUMBER")]
     pub(crate) replica_acks: Option<u32>,
-    /// The name that others see for this holder. Default: host/pid
-    #[arg(long, global = true, env = "DISTLOCK_OWNER", value_name = "NAME")]
+    /// The name that others see for this holder. Default: host/pid [env: DISTLOCK_OWNER]
+    #[arg(long, global = true, value_name = "NAME")]
     pub(crate) owner: Option<String>,
-    /// How long to wait for a connection, and for an answer. Default: 2s and 1s
-    #[arg(long, global = true, env = "DISTLOCK_TIMEOUT", value_name = "TIME", value_parser = duration)]
+    /// How long to wait for a connection, and for an answer. Default: 2s and 1s [env: DISTLOCK_TIMEOUT]
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
-    /// The authorities to trust, in PEM
-    #[arg(long, global = true, env = "DISTLOCK_CACERT", value_name = "FILE")]
+    /// The authorities to trust, in PEM [env: DISTLOCK_CACERT]
+    #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
-    /// The client certificate, in PEM
-    #[arg(long, global = true, env = "DISTLOCK_CERT", value_name = "FILE")]
+    /// The client certificate, in PEM [env: DISTLOCK_CERT]
+    #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert: Option<PathBuf>,
-    /// Its private key, in PEM
-    #[arg(long, global = true, env = "DISTLOCK_CERT_KEY", value_name = "FILE")]
+    /// Its private key, in PEM [env: DISTLOCK_CERT_KEY]
+    #[arg(long, global = true, value_name = "FILE")]
     pub(crate) cert_key: Option<PathBuf>,
 }
 
@@ -151,8 +149,27 @@ impl Arguments {
     }
 }
 
+/// Reads a key or a prefix. With a stray character it would name another lock, and exclude nobody.
+pub(crate) fn name(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        Err("it is empty; check the variable that it comes from")
+    } else if text.contains('\r') {
+        Err("it has a carriage return; convert the script or the file that it comes from to Unix line endings")
+    } else if text.contains('\u{feff}') {
+        Err("it has a byte order mark; save the file that it comes from as UTF-8 without one")
+    } else if unquoted(text) != text {
+        Err("it has white space or quotes around it, which would be part of the lock's name; remove them")
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
 /// A number without a unit means seconds, as for `flock` and `timeout`.
-fn duration(text: &str) -> Result<Duration, &'static str> {
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+    // To humantime that is a month, and in ISO 8601's `PT10M` a minute.
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("it has the unknown unit `M`; write `m` for minutes");
+    }
     let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.or_else(|| humantime::parse_duration(text).ok()).ok_or("write a time such as 500ms, 30s, 5m or 24h")
 }
@@ -166,6 +183,12 @@ mod tests {
         for (text, millis) in [("30", 30_000), ("0.5", 500), ("500ms", 500), (" 1h 30m ", 5_400_000), ("2min", 120_000)]
         {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+        for (text, seconds) in [("10 m", 600), ("1h30m", 5_400), ("1.5h", 5_400), ("1month", 2_630_016)] {
+            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        for text in ["10M", "10 M", "1.5M", "1h30M", "1M30s"] {
+            assert!(duration(text).is_err_and(|reason| reason.contains("`m` for minutes")), "{text}");
         }
         for text in ["", "-1", "nan", "inf", "soon"] {
             assert!(duration(text).is_err(), "{text}");

@@ -4,35 +4,40 @@ use std::path::Path;
 
 use distlock::{LockManager, LockManagerBuilder};
 
-use crate::arguments::Store;
+use crate::arguments::{Store, duration, name};
 use crate::failure::{Failure, USAGE};
+use crate::variables::{option_or, path_or};
 
 impl Store {
     pub(crate) async fn connect(&self) -> Result<LockManager, Failure> {
         Ok(self.builder()?.build().await?)
     }
 
-    pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
+    pub(crate) fn url(&self) -> Result<String, Failure> {
         let unset = || Failure::with(USAGE, "no store is set; pass `--url redis://host`, or set DISTLOCK_URL");
-        let mut builder =
-            LockManager::builder().url(self.url.as_ref().filter(|url| !url.trim().is_empty()).ok_or_else(unset)?);
-        if let Some(prefix) = &self.prefix {
+        let url = option_or(self.url.as_ref(), "DISTLOCK_URL", str::parse)?;
+        url.filter(|url| !url.trim().is_empty()).ok_or_else(unset)
+    }
+
+    pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
+        let mut builder = LockManager::builder().url(self.url()?);
+        if let Some(prefix) = option_or(self.prefix.as_ref(), "DISTLOCK_STORE_PREFIX", name)? {
             builder = builder.prefix(prefix);
         }
-        if let Some(acks) = self.replica_acks {
+        if let Some(acks) = option_or(self.replica_acks.as_ref(), "DISTLOCK_REPLICA_ACKS", str::parse)? {
             builder = builder.replica_acks(acks);
         }
-        if let Some(owner) = &self.owner {
+        if let Some(owner) = option_or(self.owner.as_ref(), "DISTLOCK_OWNER", str::parse)? {
             builder = builder.owner(owner);
         }
-        if let Some(timeout) = self.timeout {
+        if let Some(timeout) = option_or(self.timeout.as_ref(), "DISTLOCK_TIMEOUT", duration)? {
             builder = builder.connect_timeout(timeout).command_timeout(timeout);
         }
-        if let Some(file) = &self.cacert {
-            builder = builder.root_certificates(read(file)?);
+        if let Some(file) = path_or(self.cacert.as_ref(), "DISTLOCK_CACERT") {
+            builder = builder.root_certificates(read(&file)?);
         }
-        match (&self.cert, &self.cert_key) {
-            (Some(certificate), Some(key)) => Ok(builder.client_certificate(read(certificate)?, read(key)?)),
+        match (path_or(self.cert.as_ref(), "DISTLOCK_CERT"), path_or(self.cert_key.as_ref(), "DISTLOCK_CERT_KEY")) {
+            (Some(certificate), Some(key)) => Ok(builder.client_certificate(read(&certificate)?, read(&key)?)),
             (None, None) => Ok(builder),
             _ => Err(Failure::with(USAGE, "`--cert` and `--cert-key` belong together, and one of them is missing")),
         }

@@ -2,6 +2,7 @@
 
 mod arguments;
 mod connect;
+mod variables;
 #[cfg(unix)]
 mod run;
 mod locks;

@@ -22,16 +22,16 @@ pub use self::idempotent::IdempotentRequest;
 pub use self::on_drop::{DetachableRequest, OnDrop};
 pub use self::operator::LockList;
 pub use self::request::LockRequest;
-use crate::LockError;
 use crate::call::Engine;
 use crate::key::Key;
 use crate::options::Defaults;
 use crate::store::Store;
-use crate::stores::MemoryStore;
 #[cfg(feature = "postgres")]
 pub(crate) use crate::stores::postgres::explain;
 #[cfg(feature = "postgres")]
 pub use crate::stores::postgres::migration;
+use crate::stores::{MemoryStore, PREFIX, unquoted};
+use crate::{LockError, events};
 
 /// Connects to a store, and acquires, renews and releases locks. Create one when your program starts, and
 /// [`install`](Self::install) it.
@@ -81,6 +81,9 @@ impl LockManager {
 
     /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.
     ///
+    /// It reads no other variable of the command `distlock`. If `DISTLOCK_STORE_PREFIX` names another prefix, it logs a warning: the
+    /// command's locks then don't exclude this lock manager's. Pass that value to [`LockManagerBuilder::prefix`].
+    ///
     /// # Errors
     ///
     /// Those of [`connect`](Self::connect), and [`LockError::InvalidOption`] if the variable isn't set.
@@ -89,6 +92,9 @@ impl LockManager {
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn from_env() -> Result<LockManager, LockError> {
+        if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(|prefix| !["", PREFIX].contains(&unquoted(&prefix))) {
+            events::prefix_ignored();
+        }
         let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
         let unset =
             || crate::error::invalid("url", "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`");

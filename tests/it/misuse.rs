@@ -183,6 +183,23 @@ async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stay
     assert_eq!(ran, 1, "of three calls, the body runs in the one that gets its lock");
 }
 
+/// A role: connects as its environment says, and counts the warnings about the prefix.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn from_env(_arguments: &[&str]) {
+    let (log, _listening) = Log::begin();
+    LockManager::from_env().await.unwrap();
+    emit("warnings", log.take(Level::WARN).iter().filter(|text| text.contains("DISTLOCK_STORE_PREFIX")).count());
+}
+
+#[tokio::test]
+async fn an_ignored_prefix_of_the_command_is_a_warning() {
+    for (prefix, warnings) in [("billing:", "1"), ("", "0"), ("\"lock:\"\r", "0")] {
+        let environment = [("DISTLOCK_URL", "memory://"), ("DISTLOCK_STORE_PREFIX", prefix)];
+        let child = Child::spawn_with("misuse: from env", &[], &environment).await;
+        assert_eq!(child.event("warnings").await, warnings, "{prefix:?}");
+    }
+}
+
 #[tokio::test]
 async fn an_ignored_setting_is_logged() {
     crate::events::listen();

@@ -9,6 +9,7 @@ type Role = fn(&[&str]);
 const ROLES: &[(&str, Role)] = &[
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("disconnects: serve", disconnects::serve),
+    ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "metrics")]
     ("observing: lock with a broken recorder", crate::observing::broken::lock_with_a_broken_recorder),

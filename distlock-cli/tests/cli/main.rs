@@ -10,6 +10,7 @@
 )]
 
 mod doctor;
+mod input;
 mod output;
 mod run;
 

@@ -1,19 +1,27 @@
 //! What reaches the terminal.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use super::*;
 
 #[tokio::test]
 async fn keys_cannot_control_the_terminal() {
+    const LONG: Duration = Duration::from_secs(3_600);
     const KEY: &str = "a\u{1b}[2J\u{9b}\u{7f}\r\n\tb\u{202e}";
     let server = Server::start().await;
     let run = async |line: &str| output(distlock(&server.url(), line).arg(KEY)).await;
-    let mut holder =
-        distlock(&server.url(), "run").args([KEY, "--ttl", "1h", "--", "sh", "-c", "echo; cat"]).spawn().unwrap();
-    next_line(&mut holder).await;
-    let mut all =
-        vec![output(distlock(&server.url(), "-v run").args([KEY, "--", "true"])).await, run("list --wrong").await];
+    let locks =
+        distlock::LockManager::builder().url(server.url()).connect_timeout(LONG).ttl(LONG).command_timeout(LONG);
+    let locks = locks.build().await.unwrap();
+    // `run` refuses a key with a carriage return, but a service may hold one.
+    let accepted = KEY.replace('\r', "");
+    let _held = locks.lock_all([KEY, &accepted]).acquire().await.unwrap();
+    let mut all = vec![run("list --wrong").await];
+    for key in [KEY, &accepted] {
+        all.push(output(distlock(&server.url(), "-v run").args([key, "--", "true"])).await);
+    }
     for line in ["list", "show", "revoke", "forget", "migrate"] {
         all.extend([run(line).await, run(&format!("--json {line}")).await]);
     }

@@ -40,3 +40,9 @@ pub(crate) fn in_memory() {
 pub(crate) fn setting_ignored(option: &'static str, store: &str) {
     warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
 }
+
+pub(crate) fn prefix_ignored() {
+    let text = "`from_env` ignores DISTLOCK_STORE_PREFIX, so the command `distlock` and this process don't exclude each other; \
+                pass the value to the builder's `prefix`, or unset it";
+    warn!(target: "distlock", "{text}");
+}
