@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use self::signals::{Signals, end_by, exit_code, suspend};
 use crate::arguments::{Run, Store};
 use crate::failure::{Failure, Outcome, note};
+use crate::variables::unquoted;
 
 /// Saved results have this name, so an annotated function never takes one for its own.
 const NAME: &str = "distlock run";
@@ -32,6 +33,9 @@ enum Phase {
 
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let builder = store.builder()?;
+    if unquoted(&store.url()?).to_ascii_lowercase().starts_with("memory:") {
+        note("warning: `memory://` excludes nothing outside this process; use the URL of a shared store");
+    }
     // The wait also covers an outage at the start.
     let locks =
         if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };

@@ -25,6 +25,11 @@ async fn finds(url: &str, options: &str, expected: &[&str]) {
 }
 
 #[tokio::test]
+async fn memory() {
+    finds("memory://", "", &["error store"]).await;
+}
+
+#[tokio::test]
 async fn redis() {
     let server =
         Server::options().directive("appendonly", "yes").directive("repl-diskless-sync-delay", "0").start().await;
@@ -100,6 +105,19 @@ async fn postgres() {
     let _standby = server.standby(false).await;
     eventually("the standby", async || !server.query("SELECT 1 FROM pg_stat_replication").await.is_empty()).await;
     finds(&url, "", &["warning replicas"]).await;
+}
+
+/// The server reports version 10, and fails on `starts_with`, which that version lacks.
+#[tokio::test]
+async fn old_postgres() {
+    const AS_VERSION_10: &str = "
+        CREATE FUNCTION public.current_setting(name text) RETURNS text LANGUAGE sql
+            AS $$ SELECT CASE name WHEN 'server_version_num' THEN '100023' ELSE pg_catalog.current_setting(name) END $$;
+        CREATE FUNCTION public.starts_with(text, text) RETURNS void LANGUAGE sql AS '';
+        ALTER ROLE postgres SET search_path = public, pg_catalog";
+    let server = Postgres::options().start().await;
+    server.run(AS_VERSION_10).await;
+    finds(&server.url(), "", &["error version"]).await;
 }
 
 #[tokio::test]

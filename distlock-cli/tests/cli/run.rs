@@ -26,7 +26,8 @@ async fn until_state(id: &str, wanted: char) {
 
 #[tokio::test]
 async fn arguments_streams_and_status_pass_through() {
-    let mut command = distlock(MEMORY, "run k -- sh -c");
+    let server = Server::start().await;
+    let mut command = distlock(&server.url(), "run k -- sh -c");
     let mut child = command
         .args(["cat; printf '%s|' \"$@\" $DISTLOCK_KEY; echo e >&2; exit 3", "sh", "a b", "$HOME;*", "--ttl"])
         .spawn()
@@ -34,6 +35,14 @@ async fn arguments_streams_and_status_pass_through() {
     child.stdin.take().unwrap().write_all(b"in|").await.unwrap();
     let Ended { code, stdout, stderr } = ended(child).await;
     assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n"));
+}
+
+#[tokio::test]
+async fn locks_in_memory_are_a_warning() {
+    for url in [MEMORY, "'Memory:'"] {
+        let Ended { code, stderr, .. } = output(&mut distlock("", &format!("run k --url {url} -- true"))).await;
+        assert!(code == Some(0) && stderr.contains("excludes nothing outside this process"), "{url}: {stderr}");
+    }
 }
 
 #[tokio::test]

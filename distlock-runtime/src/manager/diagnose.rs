@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use crate::clock::Time;
 use crate::store::{Acquired, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
 use crate::token::Token;
-use crate::{LockManager, task};
+use crate::{FencingToken, LockManager, task};
 
 /// The median of this many pings is the latency.
 const PINGS: usize = 9;
@@ -17,13 +17,14 @@ const PINGS: usize = 9;
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
 /// The checks whose errors keep a lock from being acquired.
-const CAUSES: [&str; 2] = ["tables", "replicas"];
+const CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 impl LockManager {
-    /// Checks whether the store is set up for locks, and says what to change: version, permissions, eviction, persistence, replicas,
-    /// pooler, compaction, TLS and latency, as far as the store has them. Locks aren't safe if a finding has [`Severity::Error`].
+    /// Checks whether the store is set up for locks, and says what to change: version, permissions, fencing tokens, eviction, persistence,
+    /// replicas, pooler, compaction, TLS and latency, as far as the store has them. Locks aren't safe if a finding has [`Severity::Error`].
+    /// Locks in memory always get one.
     ///
-    /// To test the permissions, this takes and frees locks whose keys begin with `distlock-doctor:`. It changes nothing else.
+    /// To test the permissions and compare two fencing tokens, this takes and frees locks whose keys begin with `distlock-doctor:`. It changes nothing else.
     ///
     /// # Cancel safety
     ///
@@ -37,11 +38,11 @@ impl LockManager {
         let (key, token) = (format!("distlock-doctor:{}", task::uuid()), Token::new(false));
         let lock = Lock { owner: &self.engine.owner, timeout, ..Lock::new(&key, token.as_str(), PROBE_TTL) };
         match cycle(store, lock, async || Ok(())).await {
-            Ok(()) => {
+            Ok(_) => {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
             }
-            // A missing table or a replica explains that, and no right is missing.
+            // An old version, a missing table or a replica explains that, and no right is missing.
             Err(_)
                 if findings
                     .iter()
@@ -57,9 +58,14 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     let keys = ["fenced", "shared", "result", "revoked", "queue"].map(|feature| format!("{}:{feature}", lock.key));
     let [fenced, shared, result, revoked, queue] = keys.each_ref().map(|key| Lock { key, ..lock });
     let save = Some(Save { result: "{}", keep: PROBE_TTL, late: false });
-    let (mut failures, nothing) = (Vec::new(), async || Ok(()));
+    let nothing = async || Ok(());
+    let mut findings = Vec::new();
+    let mut failures = Vec::new();
+    match fencing(store, Lock { fenced: true, ..fenced }).await {
+        Ok(finding) => findings.extend(finding),
+        Err(error) => failures.push(("fencing tokens", error)),
+    }
     for (feature, lock) in [
-        ("fencing tokens", Lock { fenced: true, ..fenced }),
         ("readers and permits", Lock { mode: LockMode::Permits(2), ..shared }),
         ("idempotent calls", Lock { idempotent: true, save, ..result }),
     ] {
@@ -72,29 +78,48 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     failures.extend(store.list(lock.key, lock.timeout).try_next().await.err().map(|error| ("lists", error)));
     failures.extend(wait(store, Lock { waits: true, ..queue }).await.err().map(|error| ("queues", error)));
     if failures.is_empty() {
-        return vec![Finding::ok("permissions", "locks and all their features work")];
+        findings.push(Finding::ok("permissions", "locks and all their features work"));
     }
-    failures.iter().map(|(feature, error)| refused(Severity::Warning, feature, error)).collect()
+    findings.extend(failures.iter().map(|(feature, error)| refused(Severity::Warning, feature, error)));
+    findings
 }
 
-/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and forgotten.
+/// Compares the fencing tokens of two acquisitions of one key. Returns `None` if the store has no fencing tokens.
+async fn fencing(store: &dyn Store, lock: Lock<'_>) -> Result<Option<Finding>, StoreError> {
+    if store.check(&lock).is_err() {
+        return Ok(None);
+    }
+    let token = Token::new(false);
+    let first = cycle(store, lock, async || Ok(())).await?;
+    let second = cycle(store, Lock { token: token.as_str(), ..lock }, async || Ok(())).await?;
+    let found = match first.zip(second) {
+        Some((first, second)) if second > first => return Ok(Some(Finding::ok("fencing", "fencing tokens rise"))),
+        Some((first, second)) => format!("fencing tokens don't rise: one key got {first}, and then {second}"),
+        None => "a lock was granted without its fencing token".to_owned(),
+    };
+    Ok(Some(Finding::error("fencing", found, "use another store for locks with fencing tokens")))
+}
+
+/// Acquires, renews and releases a lock, and does `held` in between. A result is saved and forgotten. Returns the fencing token.
 async fn cycle<F: Future<Output = Result<(), StoreError>>>(
     store: &dyn Store,
     lock: Lock<'_>,
     held: impl FnOnce() -> F,
-) -> Result<(), StoreError> {
+) -> Result<Option<FencingToken>, StoreError> {
     let (plain, locks) = ([Lock { save: None, ..lock }], [lock]);
     let worked = async {
-        granted(&store.acquire(&plain).await?)?;
+        let fencing_token = granted(&store.acquire(&plain).await?)?;
         let failure = OnceLock::new();
         store.renew(&plain, &|_, answer| note(&failure, answer)).await;
         failure.into_inner().map_or(Ok(()), Err)?;
-        held().await
+        held().await?;
+        Ok(fencing_token)
     };
     let worked = worked.await;
     let released = release(store, &locks).await;
     let forgotten = if lock.save.is_some() { store.forget(lock).await.map(drop) } else { Ok(()) };
-    worked.and(released).and(forgotten)
+    let fencing_token = worked?;
+    released.and(forgotten).map(|()| fencing_token)
 }
 
 async fn wait(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
@@ -116,8 +141,11 @@ fn note<T>(failure: &OnceLock<StoreError>, answer: Result<T, StoreError>) {
     }
 }
 
-fn granted(acquired: &Acquired) -> Result<(), StoreError> {
-    if matches!(acquired, Acquired::Granted(_)) { Ok(()) } else { Err(StoreError::permanent("a new key is busy")) }
+fn granted(acquired: &Acquired) -> Result<Option<FencingToken>, StoreError> {
+    match acquired {
+        Acquired::Granted(grant) => Ok(grant.fencing_token),
+        _ => Err(StoreError::permanent("a free key is busy")),
+    }
 }
 
 async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -> Finding {

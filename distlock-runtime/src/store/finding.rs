@@ -6,7 +6,7 @@ use crate::text::OneLine;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// What was checked, such as `version`, `permissions`, `eviction`, `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
+    /// What was checked, such as `version`, `permissions`, `fencing`, `eviction`, `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
     pub check: &'static str,
     /// How bad it is.
     pub severity: Severity,
@@ -28,7 +28,7 @@ pub enum Severity {
     Unknown,
     /// Locks work, but a feature doesn't, or there is a risk that you may want to accept.
     Warning,
-    /// Locks don't work, or a restart or a full memory can give a lock two holders.
+    /// Locks or fencing tokens don't work, or a restart or a full memory can give a lock two holders.
     Error,
 }
 

@@ -14,8 +14,8 @@ use self::locks::{Locks, Wakers};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{
-    Acquired, Answer, Boxed, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store, StoreError,
-    Unsupported, WaitEvent, each, paged,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
+    StoreError, Unsupported, WaitEvent, each, paged,
 };
 
 /// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in another process.
@@ -127,6 +127,11 @@ impl Store for MemoryStore {
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         Box::pin(async move { Ok(self.step(|all, now| (all.revoke(lock.key, now), Wakers::new()))) })
+    }
+
+    fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {
+        let found = "locks are kept in memory (`memory://`), which excludes nothing outside one process";
+        Box::pin(async move { vec![Finding::error("store", found, "use the URL of a shared store")] })
     }
 }
 

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::time::sleep;
 
 use super::*;
-use crate::MemoryStore;
 use crate::sim::here;
 use crate::store::{Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported};
+use crate::{FencingToken, MemoryStore, Severity};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -24,6 +24,8 @@ enum Fault {
     SilentQueue,
     /// Never says whether there is a result.
     SilentResults,
+    /// Gives each lock this fencing token.
+    FixedToken(Option<FencingToken>),
 }
 
 #[derive(Debug)]
@@ -50,7 +52,10 @@ impl Store for Faulty {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
-            let answer = self.memory.acquire(locks).await;
+            let mut answer = self.memory.acquire(locks).await;
+            if let (Fault::FixedToken(token), Ok(Acquired::Granted(grant))) = (self.fault, &mut answer) {
+                grant.fencing_token = token;
+            }
             if self.fault == Fault::LateGrant && !locks[0].asked_before {
                 sleep(locks[0].ttl * 2).await;
             }
@@ -148,4 +153,15 @@ fn a_silent_result_poll_delays_no_waiter() {
         tokio::try_join!(request().run(work(ms(200))), request().idempotent(ms(60_000)).run(work(ms(0)))).unwrap();
         assert_eq!(age(), ms(200));
     });
+}
+
+#[test]
+fn a_fencing_token_that_does_not_rise_is_diagnosed() {
+    for token in [Some(FencingToken::MAX), None] {
+        with(Fault::FixedToken(token), async |locks| {
+            let findings = locks.diagnose().await;
+            let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
+            assert!(errors.map(|finding| finding.check).eq(["fencing"]), "{findings:#?}");
+        });
+    }
 }

@@ -27,15 +27,21 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
 async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>, StoreError> {
     let connection = pools.get(Purpose::Other).await?;
     let settings = connection.ask(&Query::new(include_str!("sql/settings.sql"), schema, &[]), &[], time).await?;
+    let settings = Answered(settings.first());
+    let version = version(&settings)?;
+    // The further queries may fail on an old server, and that would hide the cause.
+    if version.severity == Severity::Error {
+        return Ok(vec![version]);
+    }
     let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
     let exposure = connection.ask(&exposure, &[&schema], time).await?;
-    let (settings, exposure) = (Answered(settings.first()), Answered(exposure.first()));
+    let exposure = Answered(exposure.first());
     let tables = match needs_repairs(&Catalog::read(&connection, schema, time).await?) {
         Ok(false) => Finding::ok("tables", format!("complete in the schema `{schema}`")),
         Ok(true) => Finding::error("tables", format!("missing or changed in the schema `{schema}`"), "run `migrate`"),
         Err(error) => Finding::error("tables", error.to_string(), "correct the table, and run `migrate`"),
     };
-    let mut findings = vec![version(&settings)?, tables];
+    let mut findings = vec![version, tables];
     findings.extend(persistence(&settings, &exposure)?);
     findings.extend([replicas(&settings)?, pooler(connection.is_direct()), vacuum(&settings)?]);
     findings.extend(exposure.get::<String>("roles")?.map(|roles| {

@@ -49,9 +49,10 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
     };
     // Without a limit, no policy evicts anything yet.
     let eviction = if info.field("maxmemory") == Some("0") { Severity::Warning } else { Severity::Error };
+    let age = if info.is_too_old() { Severity::Error } else { Severity::Warning };
     let role = judged(ServerCheck::Role, "replicas", Severity::Error, String::new());
     let mut findings = vec![
-        judged(ServerCheck::Version, "version", Severity::Warning, version),
+        judged(ServerCheck::Version, "version", age, version),
         judged(ServerCheck::Eviction, "eviction", eviction, "`maxmemory-policy noeviction`".to_owned()),
         judged(ServerCheck::Persistence, "persistence", Severity::Error, "`appendonly yes`".to_owned()),
         if role.severity == Severity::Ok { replicas(info, replication) } else { role },
@@ -110,7 +111,8 @@ mod tests {
         const GOOD: &str =
             "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
         let table = [
-            ("redis_version:6.2.0", Replication::Acks(0), ("version", Severity::Warning)),
+            ("redis_version:5.0.14", Replication::Acks(0), ("version", Severity::Error)),
+            ("redis_version:6.0.0", Replication::Acks(0), ("version", Severity::Warning)),
             ("maxmemory_policy:allkeys-lru", Replication::Acks(0), ("eviction", Severity::Warning)),
             ("loading:1\naof_enabled:0", Replication::Acks(0), ("persistence", Severity::Unknown)),
             ("connected_slaves:1", Replication::Acks(2), ("replicas", Severity::Error)),

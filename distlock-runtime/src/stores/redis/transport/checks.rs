@@ -11,6 +11,9 @@ use super::connection::Connection;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
 
+/// The oldest version on which locks work.
+const OLDEST: (u32, u32) = (6, 0);
+
 /// The oldest version that distlock is tested with.
 const TESTED: (u32, u32) = (7, 0);
 
@@ -96,12 +99,20 @@ impl Info<'_> {
         self.field("loading") == Some("1") || self.field("async_loading") == Some("1")
     }
 
+    pub(crate) fn is_too_old(&self) -> bool {
+        self.field("redis_version").is_some_and(|version| older_than(version, OLDEST))
+    }
+
     /// What is dangerous. The fix follows the last semicolon.
     pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
         let field = |name| self.field(name);
         let mut findings = Vec::new();
         if let Some(version) = field("redis_version").filter(|version| older_than(version, TESTED)) {
-            let text = format!("Redis {version} is older than 7.0, with which distlock is tested");
+            let text = if self.is_too_old() {
+                format!("Redis {version} is older than 6.0, which distlock needs; upgrade to 7.0 or later")
+            } else {
+                format!("Redis {version} is older than 7.0, with which distlock is tested")
+            };
             findings.push((ServerCheck::Version, text));
         }
         if let Some(policy) = field("maxmemory_policy").filter(|policy| *policy != "noeviction") {
