@@ -49,7 +49,7 @@ groups:
           summary: "{{ $labels.function }} was stopped at its max_hold"
           description: A body held its lock for as long as it may, and was stopped. It hangs, or its work has grown.
 
-      # At once: a lock of the usual ttl is lost half a minute after its renewals began to fail.
+      # At once: a lock of the usual ttl is lost about 20 s after its renewals began to fail.
       - alert: DistlockRenewalsFailing
         expr: |
           sum by (job, function) (

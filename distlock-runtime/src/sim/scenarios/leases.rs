@@ -6,10 +6,14 @@ use std::task::{Context, Wake};
 use tokio::time::sleep;
 
 use super::*;
+use crate::Lease;
 use crate::sim::here;
 
 /// The ttl less its drift of 1 % and 2 ms.
 const LEASE: Duration = ms(29_698);
+
+/// What is left of it a millisecond before a renewal: two thirds of the ttl, less the drift.
+const LEAST_LEFT: Duration = ms(19_699);
 
 #[test]
 fn a_lease_counts_from_before_the_request() {
@@ -40,6 +44,46 @@ fn a_lease_survives_a_shorter_outage() {
         sleep(ms(300_000)).await;
         guard.release().await.unwrap();
     });
+}
+
+/// Takes the store away just before a renewal, when the least of the lease is left.
+async fn fail_before_a_renewal(lease: &Lease, store: &TestStore) {
+    // The first renewal comes at a random time, and the later ones each third of the ttl.
+    sleep(ms(10_001)).await;
+    sleep(lease.remaining().saturating_sub(LEAST_LEFT)).await;
+    store.fail(u32::MAX);
+}
+
+#[test]
+fn a_lease_may_last_for_only_two_thirds_of_its_ttl() {
+    scenario(async |locks, store| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        fail_before_a_renewal(guard.lease(), &store).await;
+        let begin = age();
+        guard.lease().lost().await;
+        assert_eq!(age(), begin + LEAST_LEFT);
+    });
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn an_outage_of_two_thirds_of_the_ttl_can_repeat_the_work() {
+    for (outage, expected) in [(ms(19_990), 1), (ms(20_010), 2)] {
+        scenario(async |locks, store| {
+            let request = |locks: &LockManager| locks.lock("k").wait(ms(5_000)).idempotent(ms(600_000));
+            let other = manager(&store).await;
+            let first = request(&locks).run(async {
+                fail_before_a_renewal(&Lease::current().unwrap(), &store).await;
+                Ok::<_, LockError>(1)
+            });
+            assert_eq!(first.await.unwrap(), 1);
+            sleep(outage).await;
+            store.fail(0);
+            // This call reaches the store before the next attempt to save the first result.
+            let second = request(&other).run(async { Ok::<_, LockError>(2) });
+            assert_eq!(second.await.unwrap(), expected, "after {outage:?}");
+        });
+    }
 }
 
 #[test]
