@@ -4,7 +4,7 @@ use crate::contender::Contender;
 use crate::peers::distlock::MODES;
 use crate::report::{Case, Section};
 use crate::workloads::Workload::{
-    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
+    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
 };
 
 const HEAD: &str = "\
@@ -13,6 +13,9 @@ frees the lock. For PostgreSQL, it inserts a row, and then deletes it. A speed o
 renewals, the processor time is compared: 0.25 is four times as much. \
 The hand-written code renews in batches on Redis, and one lock at a time on PostgreSQL.
 
+Each row is compared with hand-written code on its own store, so the rows don't compare stores: [Each store](#each-store) does. \
+The average is the geometric mean. The first three rows cover the same cases, which are those without TLS.
+
 | mode | choose it if | speed on average | slowest case |
 |---|---|---:|---|
 ";
@@ -20,8 +23,8 @@ The hand-written code renews in batches on Redis, and one lock at a time on Post
 const LOSSES: &str = "Readers, permits, two keys and idempotent calls on PostgreSQL are compared with a plain lock, which does less. With one \
 task, sqlx's advisory lock beats every lock that waits for the disk.";
 
-/// Where each mode of `choose_if` has a row.
-const FREE: &[Workload] = &[Shared, Idempotent, Tls, Apart, Network];
+/// Where each mode of `choose_if` has a row. Only one of them is measured over TLS, so those cases would distort the ranking.
+const FREE: &[Workload] = &[Shared, Idempotent, Apart, Network];
 
 const OTHERS: [(&str, &str, &[Workload]); 5] = [
     ("distlock, `wait`, a contended lock", "many calls want the same lock", &[Contended]),
