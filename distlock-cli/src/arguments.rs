@@ -110,7 +110,7 @@ pub(crate) struct Store {
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
     /// The `prefix` of your services on Redis and etcd, with its colon. Default: `lock:` [env: DISTLOCK_STORE_PREFIX]
-    #[arg(long = "store-prefix", id = "store-prefix", global = true, value_name = "PREFIX", value_parser = name)]
+    #[arg(long = "store-prefix", id = "store-prefix", global = true, value_name = "PREFIX", value_parser = prefix)]
     pub(crate) prefix: Option<String>,
     /// How many replicas of Redis must confirm a lock [env: DISTLOCK_REPLICA_ACKS]
     #[arg(long, global = true, value_name = "NUMBER")]
@@ -118,7 +118,7 @@ pub(crate) struct Store {
     /// The name that others see for this holder. Default: host/pid [env: DISTLOCK_OWNER]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) owner: Option<String>,
-    /// How long to wait for a connection, and for an answer. Default: 2s and 1s [env: DISTLOCK_TIMEOUT]
+    /// How long to wait for a connection, and for an answer. Default: 3s [env: DISTLOCK_TIMEOUT]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
     /// The authorities to trust, in PEM [env: DISTLOCK_CACERT]
@@ -162,6 +162,11 @@ pub(crate) fn name(text: &str) -> Result<String, &'static str> {
     } else {
         Ok(text.to_owned())
     }
+}
+
+/// A service may have the empty prefix, so `connect.rs` only warns of that.
+fn prefix(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Ok(String::new()) } else { name(text) }
 }
 
 /// A number without a unit means seconds, as for `flock` and `timeout`.

@@ -5,7 +5,7 @@ use std::path::Path;
 use distlock::{LockManager, LockManagerBuilder};
 
 use crate::arguments::{Store, duration, name};
-use crate::failure::{Failure, USAGE};
+use crate::failure::{Failure, USAGE, note};
 use crate::variables::{option_or, path_or};
 
 impl Store {
@@ -22,6 +22,9 @@ impl Store {
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?);
         if let Some(prefix) = option_or(self.prefix.as_ref(), "DISTLOCK_STORE_PREFIX", name)? {
+            if prefix.is_empty() {
+                note("warning: `--store-prefix` is empty, so services with the default prefix `lock:` aren't excluded");
+            }
             builder = builder.prefix(prefix);
         }
         if let Some(acks) = option_or(self.replica_acks.as_ref(), "DISTLOCK_REPLICA_ACKS", str::parse)? {

@@ -56,7 +56,6 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
 #[tokio::test]
 async fn an_untidy_key_or_prefix_is_refused() {
     for (text, cause) in [
-        ("", "empty"),
         ("job\r", "carriage return"),
         ("42\r:job", "carriage return"),
         ("job:\u{feff}42", "byte order mark"),
@@ -68,6 +67,14 @@ async fn an_untidy_key_or_prefix_is_refused() {
             assert!(code == Some(2) && stdout.is_empty() && stderr.contains(cause), "`{line}` {text:?}: {stderr}");
             assert!(!stderr.contains('\r'), "{stderr:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn an_empty_key_is_refused_and_an_empty_prefix_is_a_warning() {
+    for (line, expected) in [("run", 2), ("run k --store-prefix", 0)] {
+        let Ended { code, stderr, .. } = output(distlock("memory://", line).args(["", "--", "true"])).await;
+        assert!(code == Some(expected) && stderr.contains("is empty"), "`{line}`: {stderr}");
     }
 }
 
