@@ -1,7 +1,7 @@
 //! Admission control: decides when a request may go to the store.
 //!
 //! Each shard has a circuit breaker, and limits on its requests in flight. Renewals and the releases of running calls bypass both, so
-//! they never queue behind more than a few acquisitions.
+//! they never queue behind more than a few acquisitions. Only a release with a long result waits for its turn.
 
 mod waiter;
 mod breaker;

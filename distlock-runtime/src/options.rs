@@ -4,7 +4,7 @@ mod terms;
 use std::time::Duration;
 
 pub use self::release::Release;
-pub(crate) use self::terms::{Defaults, Terms};
+pub(crate) use self::terms::{COMMAND_TIMEOUT, Defaults, Terms};
 use crate::error::invalid;
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn a_command_may_take_a_third_of_the_ttl_at_most() {
         assert_eq!(ttl_of(Duration::from_millis(300)).unwrap().command_timeout, Duration::from_millis(100));
-        assert_eq!(ttl_of(Duration::from_secs(60)).unwrap().command_timeout, Duration::from_secs(1));
+        assert_eq!(ttl_of(Duration::from_secs(60)).unwrap().command_timeout, COMMAND_TIMEOUT);
     }
 
     #[test]

@@ -207,6 +207,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`save`](Lock::save), it's saved in the same step. See also [`Save::late`].
     ///
     /// `answer` gets the place of a lock and what came of it, as soon as that is known. A lock without an answer is renewed again.
+    ///
+    /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it is all of that: distlock then
+    /// [pings](Self::ping) beside a late renewal, and repeats the renewal if a ping overtakes it.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
 
     /// Frees each lock that stands there with its token, gives up its place in the queue, and undoes what an [`acquire`](Self::acquire)
@@ -275,6 +278,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 }
 
 pub(crate) const LONGEST_RESULT: usize = 1 << 20;
+
+/// A longer result is read and saved under a limit on the bytes in flight. The Lua scripts have this number, too.
+pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
     StoreError::permanent("this store saves no results")

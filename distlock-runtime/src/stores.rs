@@ -17,6 +17,8 @@ mod tls;
 mod certificates;
 mod credentials;
 mod url;
+mod handshake;
+mod downloads;
 mod waiting;
 mod heartbeats;
 mod pace;
@@ -31,4 +33,4 @@ pub use self::redis::ServerCheck;
 pub(crate) use self::url::unquoted;
 
 pub(crate) const PREFIX: &str = "lock:";
-pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);

@@ -8,7 +8,7 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::Semaphore;
 
 use crate::gauge::Gauge;
-use crate::store::Shard;
+use crate::store::{SHORT_RESULT, Shard};
 use crate::task;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,13 +22,28 @@ pub(crate) enum Lane {
     Cleanup,
     /// The watchdog's releases with a result. Nothing renews their locks while they queue.
     Save,
+    /// Releases with a long result, of this many bytes. The limit of this lane is in bytes.
+    Upload(u32),
     /// While the watchdog's releases queue, acquisitions need a slot here, too. Otherwise they would outrun the releases.
     Yielding,
 }
 
+/// Other requests on the connection queue behind this many bytes of results.
+const UPLOAD_BYTES: u32 = 1 << 20;
+
 impl Lane {
+    /// The lane in which a result is saved.
+    pub(crate) fn of_result(result: &str) -> Lane {
+        let bytes = u32::try_from(result.len()).unwrap_or(UPLOAD_BYTES).min(UPLOAD_BYTES);
+        if result.len() > SHORT_RESULT { Lane::Upload(bytes) } else { Lane::Save }
+    }
+
     pub(super) fn frees_locks(self) -> bool {
-        matches!(self, Lane::Cleanup | Lane::Save)
+        matches!(self, Lane::Cleanup | Lane::Save | Lane::Upload(_))
+    }
+
+    fn permits(self) -> u32 {
+        if let Lane::Upload(bytes) = self { bytes } else { 1 }
     }
 
     fn limit(self, shard: Shard) -> usize {
@@ -37,6 +52,7 @@ impl Lane {
             Lane::Waiter => 2,
             Lane::Backlog => 4,
             Lane::Yielding => 8,
+            Lane::Upload(_) => return UPLOAD_BYTES as usize,
         };
         (shard.max_in_flight / divisor).clamp(1, Semaphore::MAX_PERMITS)
     }
@@ -64,7 +80,10 @@ struct Limiter {
     is_watched: AtomicBool,
 }
 
-pub(super) struct Slot(Arc<Limiter>);
+pub(super) struct Slot {
+    limiter: Arc<Limiter>,
+    permits: u32,
+}
 
 impl Lanes {
     pub(super) fn new(timeout: Duration) -> Lanes {
@@ -84,8 +103,8 @@ impl Lanes {
 
     pub(super) fn try_enter(&self, shard: Shard, lane: Lane) -> Option<Slot> {
         let limiter = self.limiter(shard, lane);
-        limiter.slots.try_acquire().ok()?.forget();
-        Some(Slot(limiter))
+        limiter.slots.try_acquire_many(lane.permits()).ok()?.forget();
+        Some(Slot { limiter, permits: lane.permits() })
     }
 
     /// Returns `None` if the lane is reset meanwhile.
@@ -98,8 +117,8 @@ impl Lanes {
             task::spawn_on(runtime, reset_if_stuck(Arc::downgrade(&limiter), self.timeout));
         }
         let _queued = lane.frees_locks().then(|| self.queued_cleanups.count());
-        limiter.slots.acquire().await.ok()?.forget();
-        Some(Slot(limiter))
+        limiter.slots.acquire_many(lane.permits()).await.ok()?.forget();
+        Some(Slot { limiter, permits: lane.permits() })
     }
 
     /// Wakes all that queue for a shard.
@@ -109,6 +128,7 @@ impl Lanes {
     }
 
     fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
+        let lane = if let Lane::Upload(_) = lane { Lane::Upload(0) } else { lane };
         let id = Id { shard: shard.id, lane, runtime: Handle::try_current().ok().map(|runtime| runtime.id()) };
         let mut limiters = self.limiters();
         let known = limiters.iter().find(|known| known.0 == id).and_then(|known| known.1.upgrade());
@@ -141,7 +161,7 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.has_moved.store(true, Ordering::Relaxed);
-        self.0.slots.add_permits(1);
+        self.limiter.has_moved.store(true, Ordering::Relaxed);
+        self.limiter.slots.add_permits(self.permits as usize);
     }
 }

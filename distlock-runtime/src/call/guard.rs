@@ -1,3 +1,4 @@
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 use super::engine::{Engine, Entered};
 use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
+use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::{LOCK_WAS_LOST, Lease, Progress, release};
 use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, PassedLock};
@@ -165,11 +167,29 @@ impl LockGuard {
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if !self.lease.is_nested() && self.lease.seal() {
-            self.release_in_store(how).await
-        } else {
-            Box::pin(self.leave(how)).await
+        if self.lease.is_nested() || !self.lease.seal() {
+            return Box::pin(self.leave(how)).await;
         }
+        match self.result.as_ref().map(|result| Lane::of_result(&result.text)) {
+            Some(lane @ Lane::Upload(_)) => Box::pin(self.release_in_turn(lane, how)).await,
+            _ => self.release_in_store(how).await,
+        }
+    }
+
+    /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, the result can't wait.
+    async fn release_in_turn(&mut self, lane: Lane, how: Release) -> Result<(), NotReleased> {
+        let engine = self.call.engine.clone();
+        let request = self.lease.request().clone();
+        let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
+        let mut _permit = None;
+        while let Some(spare) = self.lease.remaining().checked_sub(request.terms.ttl / 3) {
+            let until = Time::now().saturating_add(spare + Duration::from_millis(1));
+            if let Some(admitted) = engine.until(until, admitted.as_mut()).await.transpose() {
+                _permit = Some(admitted);
+                break;
+            }
+        }
+        self.release_in_store(how).await
     }
 
     /// Ends a call whose locks stay held, for an outer call or for work that retains them.

@@ -39,7 +39,7 @@ impl Releases {
     async fn admit(&mut self) -> Option<Permit> {
         let leftover = self.leftover.as_mut()?;
         let (acquisition, time) = (leftover.acquisition.clone(), leftover.remaining());
-        let lane = if acquisition.result().is_some() { Lane::Save } else { Lane::Cleanup };
+        let lane = acquisition.result().map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
         let admitted = self.shared.admission.admit_when_up(&acquisition.request, lane, |_| leftover.delay());
         let permit = tokio::time::timeout(time, admitted).await.ok();
         let is_reported = leftover.is_reported;

@@ -1,14 +1,23 @@
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use tokio::time::sleep;
 
 use super::Lease;
 use super::schedule::MOST_RENEWALS;
 use super::shared::Shared;
 use super::timing::Answer;
 use crate::clock::Time;
+use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::{LostReason, task};
+
+/// The pause after a ping that has failed.
+const PING_PAUSE: Duration = Duration::from_millis(200);
 
 /// Renewals on their way. Each lease gets an answer, whatever the store does.
 pub(super) struct Renewals {
@@ -26,12 +35,13 @@ struct Renewal {
 }
 
 impl Renewals {
-    /// Sends renewals that were due at `now`. Those with the same timeout go together, so that a lock with a short ttl makes nobody else's
-    /// give up early.
+    /// Sends renewals that were due at `now`. Leases with about the same time left go together, so that a short one makes no other give
+    /// up early.
     pub(super) fn send(shared: &Arc<Shared>, mut leases: Vec<(Lease, Time)>, now: Time) {
-        leases.sort_by_key(|(lease, _)| lease.request().terms.command_timeout);
-        let timeout = |(lease, _): &(Lease, Time)| lease.request().terms.command_timeout;
-        for batch in leases.chunk_by(|a, b| timeout(a) == timeout(b)).flat_map(|alike| alike.chunks(MOST_RENEWALS)) {
+        let magnitude = |(lease, _): &(Lease, Time)| time_left(lease, now).as_millis().checked_ilog2();
+        leases.sort_by_cached_key(magnitude);
+        for batch in leases.chunk_by(|a, b| magnitude(a) == magnitude(b)).flat_map(|alike| alike.chunks(MOST_RENEWALS))
+        {
             let renewal = |(lease, due): &(Lease, Time)| Renewal {
                 lease: lease.clone(),
                 due: *due,
@@ -44,10 +54,16 @@ impl Renewals {
     }
 
     async fn run(self) {
+        let Some(first) = self.batch.first().map(|renewal| renewal.lease.request()) else { return };
+        let left = self.batch.iter().map(|renewal| time_left(&renewal.lease, self.sent)).min().unwrap_or_default();
+        let command_timeout = first.terms.command_timeout;
+        // Without pings, only the timeout can end a request whose connection is dead, so it has to leave time for another try.
+        let has_pings = self.shared.store.shard(first.keys.first().as_str()).is_some();
+        let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
         let mut locks: Vec<Lock<'_>> = Vec::with_capacity(self.batch.len());
         let mut places: Vec<(&Renewal, usize)> = Vec::with_capacity(self.batch.len());
         for renewal in &self.batch {
-            let ours = renewal.lease.acquisition().locks(renewal.lease.request().terms.command_timeout);
+            let ours = renewal.lease.acquisition().locks(timeout);
             places.extend((0..ours.len()).map(|key| (renewal, key)));
             locks.extend_from_slice(&ours);
         }
@@ -56,7 +72,51 @@ impl Renewals {
                 self.answered(renewal, *key, answer);
             }
         };
-        self.shared.store.renew(&locks, &answer).await;
+        let renewing = self.shared.store.renew(&locks, &answer);
+        if !has_pings {
+            return renewing.await;
+        }
+        let ping_timeout = (left / 4).min(command_timeout.max(COMMAND_TIMEOUT));
+        let overtaken = pin!(async {
+            // A store that works through a large batch is still answering.
+            let mut unanswered = usize::MAX;
+            while self.unanswered().count() < unanswered {
+                unanswered = self.unanswered().count();
+                self.until_overtaken(ping_timeout, left / 2).await;
+            }
+        });
+        if let Either::Right(_) = select(renewing, overtaken).await {
+            let error = StoreError::unanswered("the store has answered a later request, but not the renewal");
+            for renewal in self.unanswered() {
+                self.answered(renewal, 0, Err(error.copy()));
+            }
+        }
+    }
+
+    /// Tells a dead connection from a slow store. A ping that times out makes the store replace its connection, and the next one that is
+    /// answered shows that the renewal is lost. If no ping fails, the store may be slow only to write, and has until `half_time`.
+    async fn until_overtaken(&self, timeout: Duration, half_time: Duration) {
+        let mut earliest = self.sent.saturating_add(half_time);
+        sleep(timeout).await;
+        loop {
+            // The keys may be on several shards, and each needs its pings.
+            let keys: Vec<_> = self.unanswered().flat_map(|renewal| renewal.lease.request().keys.iter()).collect();
+            let Some(key) = fastrand::choice(keys) else { return pending().await };
+            let sent = Time::now();
+            let lock = Lock { timeout, is_for_renewal: true, ..Lock::new(key.as_str(), "", Duration::ZERO) };
+            let Err(error) = self.shared.store.ping(lock).await else {
+                // The renewal may need one more round trip than the ping.
+                let round_trip = Time::now().saturating_since(sent).min(timeout);
+                return sleep(round_trip.max(earliest.saturating_since(Time::now()))).await;
+            };
+            self.shared.admission.breaker.record_key(key, Some(&error));
+            earliest = self.sent;
+            sleep(PING_PAUSE.min(timeout / 4)).await;
+        }
+    }
+
+    fn unanswered(&self) -> impl Iterator<Item = &Renewal> {
+        self.batch.iter().filter(|renewal| !renewal.is_over.load(Ordering::Acquire))
     }
 
     /// Takes in the answer for one lock. A lease with several locks is extended when all of them are.
@@ -102,6 +162,10 @@ impl Renewals {
         }
         first
     }
+}
+
+fn time_left(lease: &Lease, now: Time) -> Duration {
+    lease.progress().map(|progress| progress.end().saturating_since(now)).unwrap_or_default()
 }
 
 impl Drop for Renewals {

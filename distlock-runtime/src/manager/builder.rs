@@ -144,7 +144,8 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long to wait for an answer from the server. Default: 1 s. It is never more than a third of the lock's `ttl`.
+    /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a third of the lock's `ttl`. A renewal
+    /// waits longer, because it has the rest of its lease.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
         self.defaults.command_timeout = timeout;
         self

@@ -6,6 +6,9 @@ use super::{OnLost, Release, check_timeout, check_ttl};
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
 
+/// The default. A store that is slow, as under load or on a busy disk, may need two round trips of over a second.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The manager's values for what a call does not set.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Defaults {
@@ -31,7 +34,7 @@ impl Default for Defaults {
             retry: 0,
             backoff: Backoff::default(),
             release: Release::default(),
-            command_timeout: Duration::from_secs(1),
+            command_timeout: COMMAND_TIMEOUT,
             max_waiters: 250_000,
         }
     }

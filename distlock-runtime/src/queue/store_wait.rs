@@ -9,7 +9,7 @@ use crate::clock::Time;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Terms;
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Store, StoreError, WaitEvent};
+use crate::store::{Acquired, Lock, Store, StoreError, WaitEvent};
 
 /// What came of waiting in the store's queue. Nothing if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
@@ -123,7 +123,7 @@ async fn wait(
         }
     };
     let on_outage = |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
-    let waiting = store.wait(*locks.first()?, &report)?;
+    let waiting = store.wait(Lock { allows_any_order: true, ..*locks.first()? }, &report)?;
     // From its first poll on, the store may know of the caller.
     let waiting = pin!(async {
         asked.store(NOT_ADMITTED + 1, Ordering::Release);

@@ -1,4 +1,4 @@
-//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s and the command timeout 1 s.
+//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s and the command timeout 3 s.
 
 mod acquiring;
 mod faulty_stores;

@@ -61,6 +61,22 @@ impl Finding {
         Finding::problem(Severity::Error, check, found, fix)
     }
 
+    /// Judges a server's version, such as `v1.34.2-gke.7`, by the oldest one that is safe.
+    #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+    pub(crate) fn of_version(server: &str, version: &str, oldest: &str) -> Finding {
+        let numbers = |version: &str| -> Vec<u32> {
+            version.trim_start_matches('v').split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()
+        };
+        let found = format!("{server} {version}");
+        match numbers(version) {
+            unreadable if unreadable.is_empty() => {
+                Finding::unknown("version", found, format!("make sure that it is {oldest} or later"))
+            }
+            old if old < numbers(oldest) => Finding::error("version", found, format!("upgrade to {oldest} or later")),
+            _ => Finding::ok("version", found),
+        }
+    }
+
     /// Judges the number of a cluster's voting members.
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
     pub(crate) fn of_quorum(members: usize) -> Finding {
@@ -91,6 +107,20 @@ impl Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "kubernetes")]
+    #[test]
+    fn versions_compare_by_their_numbers() {
+        for (version, oldest, expected) in [
+            ("v1.24.17-eks-5e0fdde", "1.25", Severity::Error),
+            ("v1.25.0+k3s1", "1.25", Severity::Ok),
+            ("3.4.9", "3.4.20", Severity::Error),
+            ("3.10.0", "3.4.20", Severity::Ok),
+            ("dev", "3.6", Severity::Unknown),
+        ] {
+            assert_eq!(Finding::of_version("A server", version, oldest).severity, expected, "{version}");
+        }
+    }
 
     #[test]
     fn plain_text_is_fine_only_within_the_machine() {

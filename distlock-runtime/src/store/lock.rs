@@ -34,6 +34,12 @@ pub struct Lock<'a> {
     pub save: Option<Save<'a>>,
     /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same while a request may have set the lock.
     pub(crate) asked_at: u64,
+    /// Whether this is a ping beside a renewal that is late.
+    #[cfg_attr(not(feature = "zookeeper"), allow(dead_code))]
+    pub(crate) is_for_renewal: bool,
+    /// Whether [`Store::wait`](super::Store::wait) may do without a queue, and grant the lock in any order.
+    #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
+    pub(crate) allows_any_order: bool,
 }
 
 /// The result of a call, to be saved under the key of its lock.
@@ -65,6 +71,8 @@ impl<'a> Lock<'a> {
             idempotent: false,
             save: None,
             asked_at: 0,
+            is_for_renewal: false,
+            allows_any_order: false,
         }
     }
 }

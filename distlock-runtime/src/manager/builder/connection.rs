@@ -25,7 +25,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Sets how long to wait for a connection. Default: the `connect_timeout` of a PostgreSQL URL, or 2 s.
+    /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a PostgreSQL URL, or 3 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.connect_timeout = Some(timeout);
         self

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_silent_store_costs_one_command_timeout() {
-    for (ttl, timeout) in [(ms(30_000), ms(1_000)), (ms(900), ms(300))] {
+    for (ttl, timeout) in [(ms(30_000), ms(3_000)), (ms(900), ms(300))] {
         scenario(async |locks, store| {
             store.drop_replies(1);
             assert!(matches!(locks.lock("k").ttl(ttl).acquire().await, Err(LockError::Store { attempts: 1, .. })));

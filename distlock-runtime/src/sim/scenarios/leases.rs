@@ -87,6 +87,16 @@ fn an_outage_of_two_thirds_of_the_ttl_can_repeat_the_work() {
 }
 
 #[test]
+fn a_renewal_waits_longer_than_a_call() {
+    scenario(async |locks, store| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        store.delay(ms(7_000));
+        sleep(ms(300_000)).await;
+        assert!(guard.lease().is_held());
+    });
+}
+
+#[test]
 fn renewals_go_on_while_the_runtime_is_blocked() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
@@ -118,7 +128,7 @@ fn max_hold_bounds_the_remaining_time() {
 
 #[test]
 fn a_silent_release_ends_with_its_timeout_or_within_the_lease() {
-    for (worked, returned) in [(ms(0), ms(1_000)), (ms(29_598), ms(29_688))] {
+    for (worked, returned) in [(ms(0), ms(3_000)), (ms(29_598), ms(29_688))] {
         scenario(async |locks, store| {
             let call = locks.lock("k").watchdog(false).run(async {
                 store.drop_replies(u32::MAX);

@@ -18,7 +18,7 @@ fn start(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
 async fn take_down(locks: &LockManager, store: &SlowStore) {
     store.pause(true);
     locks.lock("first").acquire().await.unwrap_err();
-    sleep(ms(2_000)).await;
+    sleep(ms(4_000)).await;
     store.take_requests();
 }
 
@@ -38,6 +38,27 @@ fn only_the_probe_goes_to_a_store_that_is_down() {
         assert!(requests.len() <= 10 && requests.iter().all(|(method, _)| *method == "ping"), "{requests:?}");
         store.pause(false);
         assert!(join_all(calls).await.into_iter().all(|outcome| outcome.unwrap().is_ok()));
+    });
+}
+
+/// An answer has to come within half a ttl: the next renewal is sent only then.
+#[test]
+fn a_renewal_may_use_the_rest_of_its_lease() {
+    with_slow_store(async |locks, store| {
+        let guard = locks.lock("k").ttl(ms(15_000)).acquire().await.unwrap();
+        store.delay(ms(7_000));
+        sleep(ms(300_000)).await;
+        assert!(guard.lease().is_held());
+    });
+}
+
+#[test]
+fn a_renewal_that_a_ping_overtakes_is_repeated() {
+    with_slow_store(async |locks, store| {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        store.lose_next("renew");
+        sleep(ms(60_000)).await;
+        assert!(guard.lease().is_held());
     });
 }
 
@@ -95,14 +116,14 @@ fn a_late_request_blocks_neither_its_call_nor_the_next() {
 fn overload_costs_neither_throughput_nor_a_lock() {
     with_slow_store(async |locks, _| {
         let (held, mut calls) = (locks.lock("held").ttl(ms(1_500)).acquire().await.unwrap(), Vec::new());
-        for key in 0..600 {
+        for key in 0..1_800 {
             calls.push(start(locks.lock(key.to_string())));
             sleep(ms(10)).await;
         }
         let ended: Vec<_> = calls.into_iter().filter(JoinHandle::is_finished).collect();
         let (done, failed): (Vec<_>, Vec<_>) =
             join_all(ended).await.into_iter().map(Result::unwrap).partition(Result::is_ok);
-        assert!(held.lease().is_held() && done.len() > 280, "{} of 300", done.len());
+        assert!(held.lease().is_held() && done.len() > 840, "{} of 900", done.len());
         assert!(
             !failed.is_empty()
                 && failed.into_iter().all(|failed| failed.unwrap_err().to_string().contains("overloaded"))

@@ -23,6 +23,9 @@ pub(super) struct SlowStore {
     memory: Arc<MemoryStore>,
     is_paused: watch::Sender<bool>,
     processor: Arc<tokio::sync::Mutex<()>>,
+    latency: Arc<Mutex<Duration>>,
+    /// The method whose next request gets lost.
+    lost: Arc<Mutex<Option<&'static str>>>,
     /// The method and the token of each request.
     requests: Arc<Mutex<Vec<(&'static str, String)>>>,
 }
@@ -40,6 +43,15 @@ impl SlowStore {
         self.is_paused.send_replace(is_paused);
     }
 
+    /// Each answer takes this much longer.
+    pub(super) fn delay(&self, latency: Duration) {
+        *self.latency.lock().unwrap() = latency;
+    }
+
+    pub(super) fn lose_next(&self, method: &'static str) {
+        *self.lost.lock().unwrap() = Some(method);
+    }
+
     pub(super) fn take_requests(&self) -> Vec<(&'static str, String)> {
         std::mem::take(&mut self.requests.lock().unwrap())
     }
@@ -52,7 +64,11 @@ impl SlowStore {
     ) -> Result<T, StoreError> {
         self.requests.lock().unwrap().push((method, locks[0].token.to_owned()));
         let (store, sent, is_spared) = (self.clone(), owned(locks), locks[0].key.starts_with('b'));
+        let is_lost = self.lost.lock().unwrap().take_if(|lost| *lost == method).is_some();
         let request = here().spawn(async move {
+            if is_lost {
+                pending::<()>().await;
+            }
             store.is_paused.subscribe().wait_for(|is_paused| !is_paused || is_spared).await.map(drop).unwrap();
             let _busy = store.processor.lock().await;
             if method != "ping" {
@@ -60,7 +76,13 @@ impl SlowStore {
             }
             run(&store.memory, &sent.iter().map(OwnedLock::get).collect::<Vec<_>>())
         });
-        timeout(locks[0].timeout, request).await.map(Result::unwrap).map_err(|_| StoreError::unanswered("no answer"))
+        let latency = *self.latency.lock().unwrap();
+        let answer = async {
+            let answer = request.await.unwrap();
+            sleep(latency).await;
+            answer
+        };
+        timeout(locks[0].timeout, answer).await.map_err(|_| StoreError::unanswered("no answer"))
     }
 }
 
