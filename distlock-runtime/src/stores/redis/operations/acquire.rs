@@ -1,6 +1,7 @@
 //! The requests that acquire locks, and what a server answers.
 
 use std::borrow::Cow;
+use std::slice::from_ref;
 use std::time::Duration;
 
 use redis::Value as Answer;
@@ -8,7 +9,7 @@ use redis::Value as Answer;
 use super::eval::too_few;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Grant, Lock, Refusal, StoreError};
+use crate::store::{Boxed, Grant, Lock, Refusal, StoreError};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
@@ -95,7 +96,10 @@ impl Connection {
             Ask::First | Ask::Again => &ACQUIRE,
         };
         let answer = self.ask(script, lock).await?;
-        self.reply(&answer, lock.fenced)
+        match long_result(&answer) {
+            Some(bytes) => self.replay(from_ref(lock), bytes, ask).await,
+            None => self.reply(&answer, lock.fenced),
+        }
     }
 
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
@@ -107,7 +111,21 @@ impl Connection {
             if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
         };
         let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
-        self.reply(&answer, first.fenced)
+        match long_result(&answer) {
+            Some(bytes) => self.replay(locks, bytes, Ask::Again).await,
+            None => self.reply(&answer, first.fenced),
+        }
+    }
+
+    /// Reads the long result that a script has found. If it has expired since, this asks for the locks again.
+    fn replay<'a>(&'a self, locks: &'a [Lock<'a>], bytes: usize, ask: Ask) -> Boxed<'a, Result<Reply, StoreError>> {
+        Box::pin(async move {
+            let Some(lock) = locks.iter().find(|lock| lock.idempotent) else { return too_few() };
+            match self.download(lock, bytes).await? {
+                Some(result) => Ok(Reply::Done(result)),
+                None => self.acquire(locks, ask).await,
+            }
+        })
     }
 
     /// Reads what a script answers that acquires locks.
@@ -151,6 +169,13 @@ impl Connection {
         let refusal = Refusal { index, holder: owner(holder), remaining, unsettled: false };
         Ok(Reply::Refused { refusal, ahead: is_first.then_some(0) })
     }
+}
+
+/// The length of the saved result, if a script has answered with that in place of the result.
+fn long_result(answer: &Answer) -> Option<usize> {
+    let Answer::Array(parts) = answer else { return None };
+    let [Answer::Int(2), Answer::Int(bytes), _] = parts.as_slice() else { return None };
+    usize::try_from(*bytes).ok()
 }
 
 fn shortened(value: &str) -> Cow<'_, str> {

@@ -7,7 +7,7 @@ use redis::{RedisError, Value};
 
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Lock, StoreError};
+use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
@@ -121,6 +121,23 @@ impl Connection {
     pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
         let command = scripts::on_result(command, &self.endpoint.name(lock.key));
         self.send(&command, lock.timeout).await.map_err(|error| self.explain(error))
+    }
+
+    /// Reads the saved result of a lock, whose length isn't known.
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+        let head = scripts::on_result("GETRANGE", &self.endpoint.name(lock.key)).number(0).number(SHORT_RESULT as u64);
+        match self.send(&head, lock.timeout).await.map_err(|error| self.explain(error))? {
+            Value::BulkString(head) if head.len() > SHORT_RESULT => self.download(lock, LONGEST_RESULT).await,
+            whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
+        }
+    }
+
+    /// Reads a long result of about this many bytes.
+    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>, StoreError> {
+        match self.downloads.run(bytes, lock.timeout, self.on_result("GET", lock)).await? {
+            Value::Nil => Ok(None),
+            result => self.text(&result).map(Some),
+        }
     }
 
     pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value, StoreError> {

@@ -196,6 +196,9 @@ impl Redlock {
 
     /// Starts the lease of each lock again, where a majority still has it.
     async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
+        // A quorum hides a dead connection to one server. Its request must time out before the next renewal, or that server loses its copy.
+        let locks: &Vec<_> =
+            &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
         let ask = |place, node, _| ask::renew(place, node, requests.clone(), locks.len());
         let mut round = Round::with_all(&self.nodes, |place| may_stand(&requests, place), ask);

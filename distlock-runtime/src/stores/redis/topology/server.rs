@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use redis::Value;
 use tracing::warn;
 
 use self::release::released;
@@ -164,9 +163,9 @@ impl Server {
             Err(silent) if silent.is_unanswered() => return Err(silent),
             Err(unconfirmed) => unconfirmed,
         };
-        match self.connection(self.connect_timeout).await?.on_result("GET", lock).await? {
-            Value::Nil => Ok(false),
-            _ => Err(unconfirmed),
+        match self.connection(self.connect_timeout).await?.result(lock).await? {
+            None => Ok(false),
+            Some(_) => Err(unconfirmed),
         }
     }
 
@@ -342,10 +341,7 @@ impl Servers for Server {
             Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout).await?)),
             None => None,
         };
-        let saved = match connection.on_result("GET", lock).await? {
-            Value::Nil => return Ok(None),
-            saved => connection.text(&saved)?,
-        };
+        let Some(saved) = connection.result(lock).await? else { return Ok(None) };
         let confirmed = match ready {
             Some((replicas, ready)) => self.confirm_result(replicas, &ready, lock).await?,
             None => true,

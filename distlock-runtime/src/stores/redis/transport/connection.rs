@@ -13,6 +13,7 @@ use super::sentinel::Primary;
 use crate::clock::Time;
 use crate::key::encode_hash_tag;
 use crate::store::{Lock, StoreError};
+use crate::stores::downloads::Downloads;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::stores::redis::protocol::identity::Identity;
@@ -65,13 +66,15 @@ pub(crate) struct Connection {
     asking: bool,
     /// The callers that wait for replicas over this connection.
     pub(crate) acks: AckBatch,
+    pub(crate) downloads: Downloads,
 }
 
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
         let (silent_since, opened, acks) = (AtomicU64::new(0), Time::now(), AckBatch::default());
         let (refuses_native, has_slots) = (AtomicBool::new(false), endpoint.in_cluster.into());
-        Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks }
+        let downloads = Downloads::default();
+        Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks, downloads }
     }
 
     /// The same connection, for a slot that another node of the cluster is moving to this one.

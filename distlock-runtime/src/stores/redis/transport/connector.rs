@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use redis::{Client, ConnectionAddr};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::checks::Checks;
 use super::client::with_login;
@@ -18,6 +18,7 @@ use super::link::open;
 use super::sentinel::{Primary, Service};
 use super::tls::Tls;
 use crate::store::{Finding, StoreError};
+use crate::stores::handshake::handshake;
 use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::value;
@@ -89,6 +90,10 @@ impl Connector {
         Connector { checks: None, ..self.clone() }
     }
 
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.connect_timeout
+    }
+
     pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
@@ -116,36 +121,31 @@ impl Connector {
         }
     }
 
-    /// Connects within the connect timeout. If that takes long, it begins further tries beside the first, and the first one that ends
-    /// counts. A single lost packet may hold up a try, and no lease should end for that.
+    /// Connects. If that takes long, it begins further tries beside the first, and the first one that ends counts. A single lost packet
+    /// may hold up a try, and no lease should end for that.
     ///
     /// `again` says that there was an attempt before. Then it waits a little first, so that a failing server isn't flooded.
     pub(crate) async fn connect(&self, again: bool) -> Outcome {
         if again {
             tokio::time::sleep(self.pause()).await;
         }
-        let deadline = Instant::now() + self.connect_timeout;
+        let last_try = Instant::now() + self.connect_timeout;
         let login = self.login().await?;
         let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
             // A long connect timeout must not put the second try off until a lease has ended.
             stagger = (2 * stagger).min(self.connect_timeout / 8);
-            let (connector, login) = (self.clone(), login.clone());
-            tries.spawn(async move { connector.open(deadline, login.as_ref()).await });
-            match timeout_at(deadline.min(Instant::now() + stagger), tries.join_next()).await {
-                Ok(Some(Ok(Ok(connection)))) => {
-                    if again {
-                        self.check(&connection);
-                    }
-                    return Ok(connection);
-                }
-                Ok(Some(Ok(Err(error)))) => return Err(error),
-                Err(_) if Instant::now() < deadline => {}
-                Ok(None | Some(Err(_))) | Err(_) => {
-                    return Err(Unreachable::TimedOut(self.connect_timeout));
-                }
+            if tries.is_empty() || Instant::now() < last_try {
+                let (connector, login) = (self.clone(), login.clone());
+                tries.spawn(async move { connector.open(login.as_ref()).await });
             }
+            let Ok(ended) = timeout(stagger, tries.join_next()).await else { continue };
+            let connection = ended.and_then(Result::ok).ok_or(Unreachable::TimedOut(self.connect_timeout))??;
+            if again {
+                self.check(&connection);
+            }
+            return Ok(connection);
         }
     }
 
@@ -162,20 +162,19 @@ impl Connector {
     /// It has a connection of its own. A server may close the connection of a subscriber that reads too slowly, and renewals must not be
     /// lost with that.
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
-        let deadline = Instant::now() + self.connect_timeout;
-        let (client, endpoint) = match self.client(deadline).await {
+        let (client, endpoint) = match self.client().await {
             Ok(found) => found,
             Err(unreachable) => return unreachable.explain(&self.endpoint.address),
         };
-        let opened = timeout_at(deadline, async {
+        let opened = handshake(self.connect_timeout, async {
             let mut subscription = client.get_async_pubsub().await?;
             subscription.subscribe(endpoint.channel()).await?;
             Ok(subscription)
         });
         let mut subscription = match opened.await {
-            Ok(Ok(subscription)) => subscription,
-            Ok(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
-            Err(_) => return Unreachable::TimedOut(self.connect_timeout).explain(&endpoint.address),
+            Some(Ok(subscription)) => subscription,
+            Some(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
+            None => return Unreachable::TimedOut(self.connect_timeout).explain(&endpoint.address),
         };
         wakeups.subscribed();
         let (mut messages, mut moved) = (pin!(subscription.on_message()), pin!(moved(&endpoint)));
@@ -193,12 +192,12 @@ impl Connector {
     }
 
     /// A client of the server, for a subscription.
-    async fn client(&self, deadline: Instant) -> Result<(Client, Arc<Endpoint>), Unreachable> {
+    async fn client(&self) -> Result<(Client, Arc<Endpoint>), Unreachable> {
         let login = self.login().await?;
         let (client, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => (Client::clone(client), self.endpoint.clone()),
             Target::Service(service) => {
-                let primary = service.find(self.before(deadline), login.as_ref()).await?.primary;
+                let primary = service.find(self.connect_timeout, login.as_ref()).await?.primary;
                 (primary.client().map_err(Unreachable::Failed)?, self.endpoint_of(primary))
             }
         };
@@ -223,23 +222,20 @@ impl Connector {
         })
     }
 
-    /// A little before the deadline, so that sentinels can say what was wrong. At the deadline, the error would only say that time is up.
-    fn before(&self, deadline: Instant) -> Instant {
-        deadline - self.connect_timeout / 16
-    }
-
     /// From 20 to 50 ms, but only a small part of a short connect timeout.
     fn pause(&self) -> Duration {
         Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout / 8)
     }
 
-    async fn open(&self, deadline: Instant, login: Option<&Credentials>) -> Outcome {
+    async fn open(&self, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => {
-                (open(client, self.tls.as_deref(), login).await.map_err(Unreachable::Failed)?, self.endpoint.clone())
+                let link = handshake(self.connect_timeout, open(client, self.tls.as_deref(), login)).await;
+                let link = link.ok_or(Unreachable::TimedOut(self.connect_timeout))?;
+                (link.map_err(Unreachable::Failed)?, self.endpoint.clone())
             }
             Target::Service(service) => {
-                let found = service.find(self.before(deadline), login).await?;
+                let found = service.find(self.connect_timeout, login).await?;
                 (found.link, self.endpoint_of(found.primary))
             }
         };

@@ -49,7 +49,8 @@ impl Pool {
         &self.connector
     }
 
-    /// Returns the running runtime's connection. If none works, it opens one, and waits for that within `timeout`.
+    /// Returns the running runtime's connection. If none works, it opens one, and waits for that within `timeout`. With the
+    /// whole connect timeout, it waits for as long as the server keeps answering.
     ///
     /// # Errors
     ///
@@ -109,7 +110,9 @@ impl Pool {
         let Endpoint { address, .. } = self.endpoint();
         let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
-        match tokio::time::timeout(timeout, attempt.wait_for(Option::is_some)).await {
+        // The attempt knows whether the server is silent, and then ends by itself.
+        let limit = if timeout < self.connector.connect_timeout() { timeout } else { Duration::MAX };
+        match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
             Ok(Ok(outcome)) => {
                 let outcome = outcome.clone().ok_or_else(ended)?;
                 outcome.map_err(|unreachable| unreachable.explain(address))

@@ -18,6 +18,7 @@ use super::link::{Link, open};
 use super::tls::Tls;
 use crate::clock::Time;
 use crate::stores::Credentials;
+use crate::stores::handshake::handshake;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::protocol::errors::Unreachable;
 
@@ -79,17 +80,17 @@ impl Service {
     }
 
     /// Asks all sentinels at once, and connects to each server that one of them names. The primary is the server that says so itself, and
-    /// that the latest failover has promoted.
+    /// that the latest failover has promoted. Each answer may take `time`.
     pub(crate) async fn find(
         self: &Arc<Self>,
-        deadline: Instant,
+        time: Duration,
         login: Option<&Credentials>,
     ) -> Result<Found, Unreachable> {
         let begin = Time::now();
         let (mut election, mut questions) = (PrimaryElection::new(self.sentinels.len()), JoinSet::new());
         for sentinel in 0..self.sentinels.len() {
             let service = self.clone();
-            questions.spawn(async move { Answer::Sentinel(sentinel, service.ask(sentinel).await) });
+            questions.spawn(handshake(time, async move { Answer::Sentinel(sentinel, service.ask(sentinel).await) }));
         }
         let mut grace = None;
         loop {
@@ -99,20 +100,22 @@ impl Service {
                 let primary = Primary { service: self.clone(), address };
                 return Ok(Found { primary, link });
             }
-            let until = grace.filter(|_| !is_over).map_or(deadline, |grace| deadline.min(grace));
-            match timeout_at(until, questions.join_next()).await {
-                Ok(Some(Ok(Answer::Sentinel(sentinel, vote)))) => {
+            let next = match grace.filter(|_| !is_over) {
+                Some(grace) => timeout_at(grace, questions.join_next()).await,
+                None => Ok(questions.join_next().await),
+            };
+            match next {
+                Ok(Some(Ok(Some(Answer::Sentinel(sentinel, vote))))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
                         let (service, login) = (self.clone(), login.cloned());
-                        questions.spawn(async move {
+                        questions.spawn(handshake(time, async move {
                             Answer::Server(address.clone(), service.connect(&address, login.as_ref()).await)
-                        });
+                        }));
                     }
                 }
-                Ok(Some(Ok(Answer::Server(address, outcome)))) => election.met(&address, outcome),
-                Ok(Some(Err(_))) => {}
-                Err(_) if Instant::now() < deadline => {}
-                Ok(None) | Err(_) => return Err(self.not_found(&election.explain(&self.names))),
+                Ok(Some(Ok(Some(Answer::Server(address, outcome))))) => election.met(&address, outcome),
+                Ok(Some(_)) | Err(_) => {}
+                Ok(None) => return Err(self.not_found(&election.explain(&self.names))),
             }
             if election.has_primary() {
                 grace = grace.or_else(|| Some(Instant::now() + GRACE));

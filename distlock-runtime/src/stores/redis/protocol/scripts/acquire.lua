@@ -11,12 +11,13 @@
 -- ARGV[4]  the highest fencing token that our store has seen
 -- ARGV[5]  how many milliseconds our pause before the next try may last, or 0 for the last try
 --
--- Returns  {2, the saved result, 0} if there is one, 1 or {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
+-- Returns  {2, the saved result or the length of a long one, 0} if there is one,
+--          1 or {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
 --          something that is no lock, 0, 0}
 
 local result = KEYS[4] and redis.call('GET', KEYS[4])
 if result then
-  return {2, result, 0}
+  return {2, #result > 8192 and #result or result, 0}
 end
 
 -- Nobody has the lock. This comes before all functions, because Redis makes these anew in each run.

@@ -13,12 +13,13 @@
 -- ARGV[6]        1 if the last key is a result, else 0
 -- ARGV[7..n+6]   our values: token and owner
 --
--- Returns  {2, the saved result, 0} if there is one, 1 or {1, the fencing token or '', 0} if the locks are ours now, else {0, who is in the way or '' if that is nobody, for how many
+-- Returns  {2, the saved result or the length of a long one, 0} if there is one,
+--          1 or {1, the fencing token or '', 0} if the locks are ours now, else {0, who is in the way or '' if that is nobody, for how many
 --          milliseconds yet or -1 for something that is no lock, the place of that lock from 0 on, 0}
 
 local result = ARGV[6] == '1' and redis.call('GET', table.remove(KEYS))
 if result then
-  return {2, result, 0}
+  return {2, #result > 8192 and #result or result, 0}
 end
 local n, ttl, fenced, kind, pause = #ARGV - 6, tonumber(ARGV[1]), ARGV[2] == '1', ARGV[4], ARGV[5]
 

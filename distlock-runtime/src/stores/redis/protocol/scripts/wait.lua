@@ -14,7 +14,8 @@
 -- ARGV[6]  after how many milliseconds of silence a caller loses its place
 -- ARGV[7]  the kind of share, or an empty text for an exclusive lock
 --
--- Returns  {2, the saved result, 0} if there is one, {1, the fencing token or '', how many others wait} if the lock is ours now, else {0, who is in the way, for how many
+-- Returns  {2, the saved result or the length of a long one, 0} if there is one,
+--          {1, the fencing token or '', how many others wait} if the lock is ours now, else {0, who is in the way, for how many
 --          milliseconds yet or -1 for something that is no lock, 0, 1 if we are the first in the queue}
 
 -- include fence
@@ -34,7 +35,7 @@ if result then
   if leave(queue, member) + freed > 0 then
     pcall(hand_over, lock, queue, reservation, now)
   end
-  return {2, result, 0}
+  return {2, #result > 8192 and #result or result, 0}
 end
 local who, remaining = obstacle(lock, reservation, kind, now)
 if who and remaining == -1 then

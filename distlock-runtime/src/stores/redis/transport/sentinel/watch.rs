@@ -24,7 +24,7 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// If sentinels haven't been asked for this long, the process was paused, and another server may be the primary by now.
 const OVERDUE: Duration = Duration::from_secs(2);
 
-/// How long a search may take that begins because sentinels name another server.
+/// How long each answer may take in a search that begins because sentinels name another server.
 const SEARCH: Duration = Duration::from_secs(2);
 
 /// If a search finds the same primary as before, the same contradiction starts no new search for this long.
@@ -78,7 +78,7 @@ impl Service {
             // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
             // remembers a new one.
             let Ok(login) = credentials.fetch(connect_timeout).await else { continue };
-            settled = match self.find(Instant::now() + SEARCH, login.as_ref()).await {
+            settled = match self.find(SEARCH, login.as_ref()).await {
                 Ok(found) if found.primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
             };

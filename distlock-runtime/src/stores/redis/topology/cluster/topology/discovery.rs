@@ -32,7 +32,7 @@ const TURN: Duration = Duration::from_millis(500);
 impl Topology {
     /// Finds the nodes of the cluster.
     pub(in crate::stores::redis::topology::cluster) async fn connect(&self) -> Result<(), StoreError> {
-        self.ask_all(PAUSE, self.connect_timeout()).await
+        self.refresh(usize::MAX, PAUSE, self.connect_timeout()).await
     }
 
     /// Returns the node that has a slot. If none is known, or if that may be out of date, it asks the nodes first, within `timeout`.
@@ -112,7 +112,7 @@ impl Topology {
         timeout(within, self.refresh(usize::MAX, age, within)).await.map_err(late)?
     }
 
-    /// Asks up to `most` nodes, unless somebody did so less than `age` ago.
+    /// Asks up to `most` nodes, unless somebody did so less than `age` ago. Each answer may take `within`.
     async fn refresh(&self, most: usize, age: Duration, within: Duration) -> Result<(), StoreError> {
         let called = Time::now();
         let is_done = || self.asked().saturating_add(age) >= called;
@@ -126,16 +126,15 @@ impl Topology {
         if is_done() {
             return Ok(());
         }
-        let (begin, until) = (Time::now(), Instant::now() + within);
-        let mut answers = self.ask(self.some_nodes(most), until).await;
+        let begin = Time::now();
+        let mut answers = self.ask(self.some_nodes(most), within).await;
         let ids = self.read().ids.clone();
         answers.views = of_one_cluster(answers.views, &ids);
         let mut is_new = false;
         if !answers.has_claims() {
             // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
             let seeds = self.access.seeds.iter().map(|seed| Ok((seed.clone(), self.node(seed)?)));
-            let until = until.max(Instant::now() + within / 2);
-            answers = self.ask(seeds.collect::<Result<Vec<_>, StoreError>>()?, until).await;
+            answers = self.ask(seeds.collect::<Result<Vec<_>, StoreError>>()?, within).await;
             let of_known = of_one_cluster(answers.views.clone(), &ids);
             is_new = of_known.is_empty();
             answers.views = if is_new { of_one_cluster(answers.views, &BTreeSet::new()) } else { of_known };
@@ -159,20 +158,21 @@ impl Topology {
         nodes
     }
 
-    async fn ask(&self, nodes: Vec<(Address, Arc<Server>)>, mut until: Instant) -> Answers {
+    async fn ask(&self, nodes: Vec<(Address, Arc<Server>)>, within: Duration) -> Answers {
         let mut questions = JoinSet::new();
         for (address, node) in nodes {
-            questions.spawn(async move {
-                let left = until.saturating_duration_since(Instant::now());
-                (address, node.cluster(left).await)
-            });
+            questions.spawn(async move { (address, node.cluster(within).await) });
         }
         let mut answers = Answers { views: Vec::new(), failures: Vec::new() };
-        while let Ok(Some(answer)) = timeout_at(until, questions.join_next()).await {
+        let mut grace = None;
+        while let Some(answer) = match grace {
+            Some(grace) => timeout_at(grace, questions.join_next()).await.ok().flatten(),
+            None => questions.join_next().await,
+        } {
             match answer {
                 Ok((address, Ok((nodes, slots)))) => {
                     answers.views.push(View::read(&nodes, &slots, &address));
-                    until = until.min(Instant::now() + GRACE);
+                    grace.get_or_insert(Instant::now() + GRACE);
                 }
                 Ok((_, Err(error))) => answers.failures.push(error),
                 Err(_) => {}
