@@ -3,6 +3,7 @@
 mod batches;
 pub(crate) mod connecting;
 mod faults;
+mod limits;
 mod migrations;
 pub(crate) mod payments;
 mod pool;

@@ -7,17 +7,16 @@ use tokio::sync::oneshot;
 use tokio_postgres::Row;
 
 use super::connection::Connection;
+use super::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
 use super::queries::Query;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 
 pub(super) const MOST_MEMBERS: usize = 128;
 
-/// The `lock_timeout` of a first batch, and of a member that is known to be blocked.
-pub(super) const PATIENT: &str = "100ms";
-
-/// The `lock_timeout` while a batch is split. Each part may be blocked, and the other callers wait for them all. It still outlasts a flush.
-pub(super) const IMPATIENT: &str = "20ms";
+/// The results in the answer of one batch fit into the buffer of a socket. The server commits only after it has written them, so a client
+/// that doesn't read would otherwise keep the rows of all members.
+const RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
 type Answer = Result<Option<Row>, StoreError>;
@@ -27,7 +26,7 @@ type Answer = Result<Option<Row>, StoreError>;
 pub(super) struct Batches {
     /// The requests in flight that could be members.
     pub(super) callers: Gauge,
-    /// Members that are blocked take turns, so that together they use one connection.
+    /// Requests that are blocked take turns, so that together they use one connection.
     pub(super) blocked: tokio::sync::Mutex<()>,
     /// The oldest comes first. Each has a task that will take one batch of its query.
     open: Mutex<Vec<Batch>>,
@@ -89,8 +88,10 @@ impl Batch {
     pub(super) async fn send(&self, connection: &Connection) -> Result<Vec<Row>, StoreError> {
         let objects: Vec<_> = self.members.iter().map(|member| &*member.parameters).collect();
         let timeout = self.members.iter().map(|member| member.timeout).max().unwrap_or_default();
-        let lock_timeout = if self.size == MOST_MEMBERS { PATIENT } else { IMPATIENT };
-        match connection.ask(&self.query, &[&format!("[{}]", objects.join(",")), &lock_timeout], timeout).await {
+        let lock_timeout = if self.size == MOST_MEMBERS { LOCK_TIMEOUT } else { SPLIT_LOCK_TIMEOUT };
+        let members = format!("[{}]", objects.join(","));
+        let longest_result = RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
+        match connection.ask(&self.query, &[&members, &longest_result], Limits { time: timeout, lock_timeout }).await {
             Ok(mut rows) if rows.len() == objects.len() => {
                 rows.sort_by_cached_key(|row| row.try_get::<_, i64>("ordinality").ok());
                 Ok(rows)

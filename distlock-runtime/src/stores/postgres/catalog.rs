@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::answers::Answered;
-use super::connection::Connection;
+use super::limits::Limits;
+use super::pool::Pooled;
 use super::queries::{Query, TEXT, in_schema};
 use crate::store::StoreError;
 
@@ -26,14 +27,16 @@ pub(super) struct Catalog<'a> {
 }
 
 impl<'a> Catalog<'a> {
-    pub(super) async fn read(
-        connection: &Connection,
-        schema: &'a str,
-        time: Duration,
-    ) -> Result<Catalog<'a>, StoreError> {
+    pub(super) async fn read(connection: &Pooled, schema: &'a str, time: Duration) -> Result<Catalog<'a>, StoreError> {
         let query = Query::new(include_str!("sql/catalog.sql"), schema, &[TEXT]);
+        let rows = if connection.is_in_transaction {
+            connection.ask_in_transaction(&query, &[&schema], time).await?
+        } else {
+            // Another process may be repairing a table.
+            connection.ask(&query, &[&schema], Limits { time, lock_timeout: time }).await?
+        };
         let mut objects = Vec::new();
-        for row in connection.ask(&query, &[&schema], time).await? {
+        for row in rows {
             let text = |column| Answered(Some(&row)).get(column).map(Option::unwrap_or_default);
             objects.push([text("kind")?, text("name")?, text("detail")?]);
         }

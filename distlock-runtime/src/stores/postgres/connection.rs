@@ -1,205 +1,123 @@
-//! Connections to a server. If there are several hosts, the one that takes writes is used.
+//! A connection to a server, or to a pooler before it.
 
-use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Poll, ready};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, lookup_host};
+use futures_util::future::{join, join3};
 use tokio::sync::OnceCell;
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Client, Config, Error, Row, Statement};
+use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
-use super::errors::{explain, explain_connect};
+use super::errors::explain;
+use super::limits::{Backend, Limits, for_stalled_client, terminate};
 use super::queries::{COUNT, Query};
-use super::target::{Host, Target};
+use crate::clock::Time;
+use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
-use crate::stores::Credentials;
-use crate::stores::wakeups::Wakeups;
 
-/// How long to wait for a host before the next one is tried, too.
-const HEAD_START: Duration = Duration::from_millis(250);
+/// The least time for which the next request waits for the answer to the one before. After that, it takes another connection.
+const SETTLING: Duration = Duration::from_millis(300);
 
-/// How long the next request waits for the answer to the one before. After that, it takes another connection.
-const LONGEST_SETTLING: Duration = Duration::from_millis(300);
+/// What all connections of a store know of each other.
+#[derive(Default)]
+pub(super) struct Health {
+    /// How many requests have timed out.
+    timeouts: AtomicU64,
+    /// How many nanoseconds the latest answer took.
+    latency: AtomicU64,
+    /// The backends of connections that were closed without an answer, each with its host.
+    abandoned: Mutex<Vec<(String, Backend)>>,
+}
+
+impl Health {
+    fn answered(&self, sent: Time) {
+        self.latency.store(Time::now().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+    }
+
+    /// A slow server gets more time, because a new connection would take several of its answers.
+    fn settling(&self) -> Duration {
+        (2 * Duration::from_nanos(self.latency.load(Ordering::Relaxed))).clamp(SETTLING, COMMAND_TIMEOUT)
+    }
+}
 
 /// A connection, which a task of its runtime drives.
 pub(super) struct Connection {
     client: Arc<Client>,
     address: String,
     driver: AbortHandle,
-    /// What was prepared over this connection. Nothing if a pooler may stand between, which gives each request to another connection.
-    prepared: Option<[OnceCell<Statement>; COUNT]>,
+    /// `None` if a pooler may stand between, which gives each transaction to another backend.
+    session: Option<Session>,
+    /// The `statement_timeout` that our user has on the server.
+    statement_timeout: Option<Duration>,
     /// Whether there is a request without an answer.
     is_busy: AtomicBool,
-    /// See [`Target::timeouts`].
-    timeouts: Arc<AtomicU64>,
-    /// Their count at the last answer or ping over this connection.
+    health: Arc<Health>,
+    /// The count of timeouts at the last answer or ping over this connection.
     survived: AtomicU64,
     /// Ends with whether the ping was answered.
     ping: Mutex<Option<JoinHandle<bool>>>,
 }
 
-impl Target {
-    /// Opens a connection. It wakes those callers that a notification names.
-    pub(super) async fn connect(&self, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
-        let (begin, mut config) = (Instant::now(), self.config.clone());
-        if let Some(Credentials { user, password }) = self.credentials.fetch(self.connect_timeout).await? {
-            user.map(|user| config.user(user));
-            config.password(password);
-        }
-        let attempts = in_turn(self.hosts.iter().collect(), |host| self.connect_to(&config, host, wakeups));
-        let late = || {
-            let (address, time) = (self.address(), self.connect_timeout);
-            StoreError::transient(format!("{address} could not be connected to within {time:?}"))
-        };
-        timeout_at(begin + self.connect_timeout, attempts).await.unwrap_or_else(|_| Err(late()))
-    }
-
-    async fn connect_to(&self, config: &Config, host: &Host, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
-        let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
-        #[cfg(unix)]
-        if host.address.starts_with('/') {
-            let stream = tokio::net::UnixStream::connect(format!("{}/.s.PGSQL.{}", host.address, host.port))
-                .await
-                .map_err(failed)?;
-            // As for libpq, `sslmode` doesn't apply to a Unix socket.
-            let mut config = config.clone();
-            config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
-            return self.log_in(stream, &config, host, wakeups).await;
-        }
-        let resolved: Vec<SocketAddr> =
-            lookup_host((host.address.as_str(), host.port)).await.map_err(failed)?.collect();
-        in_turn(resolved, async |resolved| {
-            let stream = TcpStream::connect(resolved).await.map_err(failed)?;
-            let _ = stream.set_nodelay(true);
-            let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(15));
-            let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_interval(Duration::from_secs(5)));
-            self.log_in(stream, config, host, wakeups).await
-        })
-        .await
-    }
-
-    async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
-        stream: S,
-        config: &Config,
-        host: &Host,
-        wakeups: &Arc<Wakeups>,
-    ) -> Result<Connection, StoreError> {
-        let address = host.label.as_str();
-        // The files were usable at the start, so they are being rotated.
-        let mut tls = self.tls.connector().map_err(|error| StoreError::transient(error.to_string()))?;
-        let tls = MakeTlsConnect::<S>::make_tls_connect(&mut tls, &host.name)
-            .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
-        let (client, mut connection) =
-            config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, address))?;
-        let notified = wakeups.clone();
-        let driver = tokio::spawn(poll_fn(move |cx| {
-            while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
-                if let AsyncMessage::Notification(notification) = message {
-                    notified.wake(notification.payload());
-                }
-            }
-            Poll::Ready(())
-        }));
-        let mut connection = Connection {
-            client: Arc::new(client),
-            ping: Mutex::default(),
-            address: address.to_owned(),
-            driver: driver.abort_handle(),
-            prepared: None,
-            is_busy: AtomicBool::new(false),
-            timeouts: self.timeouts.clone(),
-            survived: self.timeouts.load(Ordering::Relaxed).into(),
-        };
-        if connection.check_server().await? {
-            connection.prepared = Some(Default::default());
-        } else {
-            wakeups.never_come();
-        }
-        Ok(connection)
-    }
-}
-
-/// Tries all in turn. Each has a head start before the next. The first that succeeds counts, or else all errors.
-async fn in_turn<I, T, F: Future<Output = Result<T, StoreError>>>(
-    items: Vec<I>,
-    attempt: impl Fn(I) -> F,
-) -> Result<T, StoreError> {
-    let attempt = &attempt;
-    let attempts = (0..).zip(items).map(|(place, item)| {
-        Box::pin(async move {
-            sleep(HEAD_START * place).await;
-            attempt(item).await
-        })
-    });
-    let (mut attempts, mut errors): (FuturesUnordered<_>, Vec<StoreError>) = (attempts.collect(), Vec::new());
-    while let Some(outcome) = attempts.next().await {
-        match outcome {
-            Ok(first) => return Ok(first),
-            Err(error) => errors.push(error),
-        }
-    }
-    if errors.len() < 2 {
-        return Err(errors.pop().unwrap_or_else(|| StoreError::transient("the name of the host has no address")));
-    }
-    let mut texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    texts.dedup();
-    let text = texts.join("; ");
-    Err(if errors.iter().all(StoreError::is_transient) {
-        StoreError::transient(text)
-    } else {
-        StoreError::permanent(text)
-    })
+struct Session {
+    backend: Option<Backend>,
+    prepared: [OnceCell<Statement>; COUNT],
+    /// Those that were set last.
+    limits: Mutex<Option<Limits>>,
 }
 
 impl Connection {
-    /// Makes sure that the server can keep locks. Returns whether we talk to the server itself, and not to a pooler.
-    async fn check_server(&self) -> Result<bool, StoreError> {
-        const LOOK: &str = "SELECT pg_backend_pid(), current_setting('transaction_read_only')::bool, \
-                            current_setting('default_transaction_isolation'), current_setting('server_encoding')";
-        let address = &self.address;
+    /// Makes sure that the server can keep locks.
+    pub(super) async fn open(
+        client: Client,
+        driver: AbortHandle,
+        address: &str,
+        health: Arc<Health>,
+    ) -> Result<Connection, StoreError> {
+        let mut connection = Connection {
+            client: Arc::new(client),
+            address: address.to_owned(),
+            driver,
+            session: None,
+            statement_timeout: None,
+            is_busy: AtomicBool::new(false),
+            survived: health.timeouts.load(Ordering::Relaxed).into(),
+            health,
+            ping: Mutex::default(),
+        };
         let explained = |error| explain(error, address).nothing_done();
-        let row = self.client.query_typed_one(LOOK, &[]).await.map_err(explained)?;
-        let is_direct = backend_pid::at_login(&self.client) == Some(row.get(0));
-        if row.get(1) {
-            return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
-        }
-        if row.get::<_, &str>(3) != "UTF8" {
-            return Err(StoreError::permanent(format!("the database at {address} doesn't have the encoding UTF8")));
-        }
+        let sent = Time::now();
+        let row = connection.client.query_typed_one(include_str!("sql/look.sql"), &[]).await.map_err(explained)?;
+        connection.health.answered(sent);
+        let is_direct = backend_pid::at_login(&connection.client) == Some(row.get(0));
+        check(&row, address, is_direct)?;
+        connection.statement_timeout = Duration::try_from_secs_f64(row.get(4)).ok().filter(|time| !time.is_zero());
         if is_direct {
-            self.client
-                .batch_execute("SET default_transaction_isolation = 'read committed'")
-                .await
-                .map_err(explained)?;
-            return Ok(true);
+            let set =
+                format!("SET default_transaction_isolation = 'read committed'; {}", for_stalled_client("SESSION"));
+            join(connection.client.batch_execute(&set), connection.terminate_abandoned()).await.0.map_err(explained)?;
+            let backend = row.get::<_, Option<i64>>(5).map(|start| Backend { pid: row.get(0), start });
+            connection.session = Some(Session { backend, prepared: Default::default(), limits: Mutex::default() });
         }
-        match row.get(2) {
-            "read committed" => Ok(false),
-            isolation => Err(StoreError::permanent(format!(
-                "{address} has the `default_transaction_isolation` {isolation}, and distlock needs `read committed`; set it for \
-                 our user by `ALTER ROLE .. SET`"
-            ))),
+        Ok(connection)
+    }
+
+    async fn terminate_abandoned(&self) {
+        let is_here = |(address, _): &mut (String, Backend)| *address == self.address;
+        let backends: Vec<_> =
+            locked(&self.health.abandoned).extract_if(.., is_here).map(|(_, backend)| backend).collect();
+        if !backends.is_empty() {
+            terminate(&self.client, &backends).await;
         }
     }
 
     /// Whether this is a connection to the server itself, and to no pooler.
     pub(super) fn is_direct(&self) -> bool {
-        self.prepared.is_some()
+        self.session.is_some()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -208,43 +126,73 @@ impl Connection {
 
     /// Starts a ping if another connection has timed out since this one's last answer.
     pub(super) fn ping_if_suspect(&self) {
-        let timeouts = self.timeouts.load(Ordering::Relaxed);
+        let timeouts = self.health.timeouts.load(Ordering::Relaxed);
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
-            let client = self.client.clone();
-            let ping = async move { matches!(timeout(LONGEST_SETTLING, client.batch_execute("")).await, Ok(Ok(()))) };
-            *self.ping.lock().unwrap_or_else(PoisonError::into_inner) = Some(tokio::spawn(ping));
+            let (client, time) = (self.client.clone(), self.health.settling());
+            let ping = async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
+            *locked(&self.ping) = Some(tokio::spawn(ping));
         }
     }
 
     /// Waits for the answer to a request that nobody waits for any more. Returns whether the connection can be used again.
     pub(super) async fn is_reusable(&self) -> bool {
-        let ping = self.ping.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let ping = locked(&self.ping).take();
         if let Some(ping) = ping
             && !ping.await.unwrap_or(false)
         {
             return false;
         }
         // The server carries out the requests of a connection in their order.
-        let has_answered = !self.is_busy.load(Ordering::Relaxed) || self.run("", LONGEST_SETTLING).await.is_ok();
+        let has_answered = !self.is_busy.load(Ordering::Relaxed) || self.run("", self.health.settling()).await.is_ok();
         has_answered && !self.client.is_closed()
     }
 
-    /// Sends a request, and waits for the answer.
+    /// Sends a query as a transaction of its own, and waits for the answer. The commands that set its limits are pipelined with it.
     pub(super) async fn ask(
+        &self,
+        query: &Query,
+        values: &[&(dyn ToSql + Sync)],
+        limits: Limits,
+    ) -> Result<Vec<Row>, StoreError> {
+        let rows = async {
+            let Some(session) = &self.session else {
+                let set = limits.commands("LOCAL", self.statement_timeout);
+                let begin = format!("BEGIN; {set}; {}", for_stalled_client("LOCAL"));
+                let commit = self.client.batch_execute("COMMIT");
+                let (begun, rows, committed) =
+                    join3(self.client.batch_execute(&begin), self.send(query, values), commit).await;
+                return begun.and(rows).and_then(|rows| committed.map(|()| rows));
+            };
+            if locked(&session.limits).replace(limits) == Some(limits) {
+                return self.send(query, values).await;
+            }
+            let set = limits.commands("SESSION", self.statement_timeout);
+            let (is_set, rows) = join(self.client.batch_execute(&set), self.send(query, values)).await;
+            if is_set.is_err() {
+                *locked(&session.limits) = None;
+            }
+            rows
+        };
+        self.answer(rows, limits.time).await
+    }
+
+    /// Sends a query in a transaction that has its own limits.
+    pub(super) async fn ask_in_transaction(
         &self,
         query: &Query,
         values: &[&(dyn ToSql + Sync)],
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        let rows = async {
-            let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(query.number?)) else {
-                let typed: Vec<_> = values.iter().copied().zip(query.types.iter().cloned()).collect();
-                return self.client.query_typed(&query.text, &typed).await;
-            };
-            let prepare = || self.client.prepare_typed(&query.text, query.types);
-            self.client.query(statement.get_or_try_init(prepare).await?, values).await
+        self.answer(self.send(query, values), time).await
+    }
+
+    async fn send(&self, query: &Query, values: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Error> {
+        let Some(statement) = self.session.as_ref().and_then(|session| session.prepared.get(query.number?)) else {
+            let typed: Vec<_> = values.iter().copied().zip(query.types.iter().cloned()).collect();
+            return self.client.query_typed(&query.text, &typed).await;
         };
-        self.answer(rows, time).await
+        let prepare = || self.client.prepare_typed(&query.text, query.types);
+        self.client.query(statement.get_or_try_init(prepare).await?, values).await
     }
 
     /// Runs SQL without parameters.
@@ -259,11 +207,13 @@ impl Connection {
     ) -> Result<T, StoreError> {
         self.is_busy.store(true, Ordering::Relaxed);
         let late = |_| {
-            self.timeouts.fetch_add(1, Ordering::Relaxed);
+            self.health.timeouts.fetch_add(1, Ordering::Relaxed);
             StoreError::unanswered(format!("{} did not answer within {time:?}", self.address))
         };
+        let sent = Time::now();
         let answer = timeout(time, request).await.map_err(late)?;
-        self.survived.store(self.timeouts.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.health.answered(sent);
+        self.survived.store(self.health.timeouts.load(Ordering::Relaxed), Ordering::Relaxed);
         self.is_busy.store(false, Ordering::Relaxed);
         answer.map_err(|error| self.close_after(error))
     }
@@ -285,5 +235,28 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
+        let backend = self.session.as_ref().and_then(|session| session.backend).filter(|_| *self.is_busy.get_mut());
+        locked(&self.health.abandoned).extend(backend.map(|backend| (self.address.clone(), backend)));
     }
+}
+
+/// Judges the answer to `look.sql`.
+fn check(row: &Row, address: &str, is_direct: bool) -> Result<(), StoreError> {
+    if row.get(1) {
+        return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
+    }
+    if row.get::<_, &str>(3) != "UTF8" {
+        return Err(StoreError::permanent(format!("the database at {address} doesn't have the encoding UTF8")));
+    }
+    match row.get::<_, &str>(2) {
+        isolation if is_direct || isolation == "read committed" => Ok(()),
+        isolation => Err(StoreError::permanent(format!(
+            "{address} has the `default_transaction_isolation` {isolation}, and distlock needs `read committed`; set it for \
+             our user by `ALTER ROLE .. SET`"
+        ))),
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

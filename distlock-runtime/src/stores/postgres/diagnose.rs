@@ -6,6 +6,7 @@ use tokio_postgres::config::SslMode;
 
 use super::answers::Answered;
 use super::catalog::Catalog;
+use super::limits::Limits;
 use super::migrate::needs_repairs;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
@@ -26,7 +27,8 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
 
 async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>, StoreError> {
     let connection = pools.get(Purpose::Other).await?;
-    let settings = connection.ask(&Query::new(include_str!("sql/settings.sql"), schema, &[]), &[], time).await?;
+    let limits = Limits::within(time);
+    let settings = connection.ask(&Query::new(include_str!("sql/settings.sql"), schema, &[]), &[], limits).await?;
     let settings = Answered(settings.first());
     let version = version(&settings)?;
     // The further queries may fail on an old server, and that would hide the cause.
@@ -34,7 +36,7 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
         return Ok(vec![version]);
     }
     let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
-    let exposure = connection.ask(&exposure, &[&schema], time).await?;
+    let exposure = connection.ask(&exposure, &[&schema], limits).await?;
     let exposure = Answered(exposure.first());
     let tables = match needs_repairs(&Catalog::read(&connection, schema, time).await?) {
         Ok(false) => Finding::ok("tables", format!("complete in the schema `{schema}`")),

@@ -4,16 +4,18 @@
 //! for a timer, and a cancelled caller holds up nobody. A batch is one transaction. If that fails, as when a row stays locked, its members
 //! join smaller batches. If such a one fails, too, each is sent by itself.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use serde_json::Value;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::sleep;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
-use super::batch::{IMPATIENT, MOST_MEMBERS, PATIENT};
-use super::errors::is_lock_timeout;
+use super::batch::MOST_MEMBERS;
+use super::limits::{Limits, SPLIT_LOCK_TIMEOUT};
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
 use super::queries::Query;
@@ -33,43 +35,48 @@ impl Pools {
     ) -> Result<Vec<Row>, StoreError> {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
+        let mut limits = Limits::within(time);
         if let Some(batched) = query.batched.as_ref().filter(|_| pool.batches.callers.get() > 1)
             && let Some(member) = Some(member().to_string()).filter(|text| text.len() <= MOST_BYTES)
         {
-            return Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await;
+            if let Some(row) = Box::pin(self.query_in_batch(&pool, batched, member.into(), time)).await? {
+                return Ok(vec![row]);
+            }
+            limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
         }
-        self.get(Purpose::Other).await?.ask(query, values, time).await
+        self.query_alone(query, values, limits).await
     }
 
+    /// Returns `None` if a batch and a smaller one were rolled back.
     async fn query_in_batch(
         self: &Arc<Self>,
         pool: &Arc<Pool>,
         query: &Arc<Query>,
         member: Arc<str>,
         time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
-        // A batch has the longest timeout of its members, so each has its own, too.
-        let deadline = Instant::now() + self.target.connect_timeout + time;
-        let late = || StoreError::unanswered(format!("{} did not answer within {time:?}", self.target.address()));
+    ) -> Result<Option<Row>, StoreError> {
+        // A batch has the longest timeout of its members, so each has its own, too. A slow server may need longer to connect.
+        let mut deadline = pin!(async {
+            sleep(self.target.connect_timeout).await;
+            while pool.is_connecting() {
+                sleep(time).await;
+            }
+            sleep(time).await;
+        });
         for size in [MOST_MEMBERS, MOST_MEMBERS.isqrt()] {
             let start = || drop(tokio::spawn(self.clone().send_batch(pool.clone(), query.clone())));
-            let answer = timeout_at(deadline, pool.batches.join(query, size, member.clone(), time, start)).await;
-            if let Some(row) = answer.ok().and_then(Result::ok).ok_or_else(late)?? {
-                return Ok(vec![row]);
+            let answer = pool.batches.join(query, size, member.clone(), time, start);
+            let Either::Left((Ok(answer), _)) = select(answer, deadline.as_mut()).await else {
+                return Err(StoreError::unanswered(format!(
+                    "{} did not answer within {time:?}",
+                    self.target.address()
+                )));
+            };
+            if let Some(row) = answer? {
+                return Ok(Some(row));
             }
         }
-        // It keeps a `lock_timeout`. So if it is blocked, it gives its connection to others from time to time.
-        let (alone, deadline, mut turn) = (format!("[{member}]"), deadline.min(Instant::now() + time), None);
-        loop {
-            let lock_timeout = if turn.is_some() { PATIENT } else { IMPATIENT };
-            let rows = self.get(Purpose::Other).await?.ask(query, &[&alone, &lock_timeout], time).await;
-            drop(turn.take());
-            if !rows.as_ref().is_err_and(is_lock_timeout) || Instant::now() >= deadline {
-                return rows;
-            }
-            let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else { return rows };
-            turn = Some(ours);
-        }
+        Ok(None)
     }
 
     async fn send_batch(self: Arc<Self>, pool: Arc<Pool>, query: Arc<Query>) {

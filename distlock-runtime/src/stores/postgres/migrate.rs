@@ -67,14 +67,14 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
         return Ok(());
     }
     // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.
-    connection.is_reusable = false;
+    connection.is_in_transaction = true;
     connection.run(BEGIN, TIMEOUT).await?;
     connection.run(LOCK, TIMEOUT).await?;
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
     let create = if catalog.has_schema() { String::new() } else { format!("CREATE SCHEMA {};", quoted(schema, '"')) };
     let repairs = in_schema(&catalog.repairs(SCHEMA, VERSION, functions)?.join(";\n"), schema);
     connection.run(&format!("{create} {repairs}; COMMIT"), TIMEOUT).await?;
-    connection.is_reusable = true;
+    connection.is_in_transaction = false;
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use super::batch::Batches;
 use super::connection::Connection;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
+use crate::stores::downloads::Downloads;
 
 /// After this time, an idle connection is closed, unless it is the pool's last.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,6 +29,9 @@ pub(super) struct Pool {
     pub(super) turn: tokio::sync::Mutex<()>,
     pub(super) returned: Notify,
     pub(super) batches: Batches,
+    pub(super) downloads: Downloads,
+    /// The renewals in flight.
+    pub(super) renewals: Gauge,
     /// Until when the pool doesn't grow, in nanoseconds.
     backoff: AtomicU64,
     owes_one: AtomicBool,
@@ -44,8 +48,8 @@ pub(super) struct Open {
 pub(super) struct Pooled {
     open: Arc<Open>,
     pool: Arc<Pool>,
-    /// Clear this while the connection is unfit for others, as in a transaction.
-    pub(super) is_reusable: bool,
+    /// While this is set, the connection is unfit for others.
+    pub(super) is_in_transaction: bool,
     pub(super) unreserved: Option<OwnedSemaphorePermit>,
     _slot: OwnedSemaphorePermit,
 }
@@ -62,6 +66,8 @@ impl Pool {
             turn: tokio::sync::Mutex::default(),
             returned: Notify::new(),
             batches: Batches::default(),
+            downloads: Downloads::default(),
+            renewals: Gauge::default(),
             backoff: 0.into(),
             owes_one: false.into(),
             idle: Mutex::default(),
@@ -69,7 +75,7 @@ impl Pool {
     }
 
     pub(super) fn lend(self: &Arc<Self>, open: Arc<Open>, slot: OwnedSemaphorePermit) -> Pooled {
-        Pooled { open, pool: self.clone(), is_reusable: true, unreserved: None, _slot: slot }
+        Pooled { open, pool: self.clone(), is_in_transaction: false, unreserved: None, _slot: slot }
     }
 
     /// Takes an idle connection that works.
@@ -97,6 +103,10 @@ impl Pool {
         self.backoff.store(Time::now().saturating_add(time).as_nanos(), Ordering::Relaxed);
     }
 
+    pub(super) fn is_connecting(&self) -> bool {
+        self.connections.get() > self.established.get()
+    }
+
     pub(super) fn may_grow(&self) -> bool {
         self.connections.get() == 0 || Time::now().as_nanos() >= self.backoff.load(Ordering::Relaxed)
     }
@@ -121,7 +131,7 @@ impl Deref for Pooled {
 
 impl Drop for Pooled {
     fn drop(&mut self) {
-        if !self.pool.owes_one.swap(false, Ordering::Relaxed) && self.is_reusable {
+        if !self.pool.owes_one.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
             self.pool.idle().push((self.open.clone(), Instant::now()));
             self.pool.returned.notify_waiters();
         }

@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
-use super::errors::is_connection_limit;
+use super::errors::{is_connection_limit, is_lock_timeout};
+use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
 use super::pool::{Open, Pool, Pooled};
 use super::queries::Query;
 use super::target::Target;
@@ -75,10 +76,38 @@ impl Pools {
         values: &[&(dyn ToSql + Sync)],
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        let send = || async { self.get(purpose).await?.ask(query, values, time).await };
+        let send = async || match purpose {
+            Purpose::Renewal => {
+                self.get(purpose).await?.ask(query, values, Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT }).await
+            }
+            Purpose::Other => self.query_alone(query, values, Limits::within(time)).await,
+        };
         match send().await {
             Err(error) if error.is_interrupted() => send().await.map_err(StoreError::after_unanswered),
             rows => rows,
+        }
+    }
+
+    /// Sends a query by itself. While a row is locked, the query is repeated in turn with the others that are blocked. So together they use
+    /// one connection, and each keeps its other rows only for a moment.
+    pub(super) async fn query_alone(
+        &self,
+        query: &Query,
+        values: &[&(dyn ToSql + Sync)],
+        mut limits: Limits,
+    ) -> Result<Vec<Row>, StoreError> {
+        let pool = self.pool()?;
+        let deadline = Instant::now() + limits.time;
+        let mut turn = None;
+        loop {
+            let rows = self.get(Purpose::Other).await?.ask(query, values, limits).await;
+            drop(turn.take());
+            if !rows.as_ref().is_err_and(is_lock_timeout) || Instant::now() + LOCK_TIMEOUT >= deadline {
+                return rows;
+            }
+            let Ok(ours) = timeout_at(deadline, pool.batches.blocked.lock()).await else { return rows };
+            turn = Some(ours);
+            limits.lock_timeout = LOCK_TIMEOUT;
         }
     }
 

@@ -1,8 +1,11 @@
 //! The requests that a server gets. `schema.sql` has the functions that they call. `sql/revoke.sql` explains the ending `.revoked`.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use tokio_postgres::types::Type;
+
+use crate::store::SHORT_RESULT;
 
 pub(super) const TEXT: Type = Type::TEXT;
 pub(super) const NUMBER: Type = Type::INT8;
@@ -12,7 +15,7 @@ const FLAG: Type = Type::BOOL;
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 14;
+pub(super) const COUNT: usize = 16;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
@@ -26,8 +29,23 @@ pub(super) struct Query {
 impl Query {
     pub(super) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
         let code: Vec<_> = sql.lines().map(str::trim).filter(|line| !line.starts_with("--")).collect();
-        Query { number: None, text: in_schema(&code.join(" "), schema), types, batched: None }
+        Query {
+            number: None,
+            text: in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema),
+            types,
+            batched: None,
+        }
     }
+}
+
+/// Expands the columns `<answer>` of `distlock_acquire_or_queue`, and `<result>`. They have a result of up to `longest` bytes, and the length
+/// of any.
+fn with_answer(sql: &str, longest: impl Display) -> String {
+    let result = format!(
+        "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, octet_length(result) AS result_bytes"
+    );
+    sql.replace("<answer>", "fence, contended, refused, holder, remaining, is_first, <result>")
+        .replace("<result>", &result)
 }
 
 /// Moves the names in our SQL from `public` to a schema.
@@ -50,6 +68,8 @@ pub(super) struct Queries {
     pub(super) release_several: Query,
     pub(super) fence: Query,
     pub(super) result: Query,
+    /// Returns a result of any length.
+    pub(super) download: Query,
     pub(super) forget: Query,
     pub(super) poll: Query,
     pub(super) blocked: Query,
@@ -68,13 +88,14 @@ impl Queries {
              FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
             release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
         );
-        let [acquire, ask, release, release_saving] = batched(&mut query);
+        let [acquire, ask, release, release_saving, download] = batched(&mut query);
         Queries {
             acquire,
             ask,
             release,
             release_saving,
-            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG, TEXT]),
+            download,
+            renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
                 "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                  ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
@@ -86,7 +107,7 @@ impl Queries {
                  WHERE key = $1 AND token IN ($2, $2 || '.revoked') AND expires > clock_timestamp() RETURNING fence",
                 &[TEXT, TEXT],
             ),
-            result: query("SELECT public.distlock_result($1)", &[TEXT]),
+            result: query("SELECT <result> FROM public.distlock_result($1) result", &[TEXT]),
             forget: query(
                 "DELETE FROM public.distlock_results WHERE key = $1 RETURNING expires > clock_timestamp()",
                 &[TEXT],
@@ -102,20 +123,21 @@ impl Queries {
 }
 
 /// The queries that have group commit.
-fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 4] {
+fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 5] {
     let mut with_batch = |sql: &str, types, batched: &str, columns: &str| {
         let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
-        let batched = query(&batched.replace("<members>", &format!("\n{members}")), &[TEXT, TEXT]);
+        let batched = with_answer(batched, "$2").replace("<members>", &format!("\n{members}"));
+        let batched = query(&batched, &[TEXT, NUMBER]);
         Query { batched: Some(Arc::new(batched)), ..query(sql, types) }
     };
     let acquire = with_batch(
-        "SELECT * FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
+        "SELECT fence, <result> FROM public.distlock_acquire_free($1, $2, $3, $4, $5)",
         &[TEXT, TEXT, TEXT, NUMBER, FLAG],
         include_str!("sql/batch_acquire.sql"),
         "key text, token text, owner text, ttl bigint, idempotent boolean",
     );
     let ask = with_batch(
-        "SELECT * FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
+        "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
         ASK,
         include_str!("sql/batch_ask.sql"),
         "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint",
@@ -128,7 +150,13 @@ fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 4] 
             "key text, token text, result text, keep bigint, in_doubt boolean",
         )
     });
-    [acquire, ask, release, release_saving]
+    let download = with_batch(
+        "SELECT public.distlock_result($1) AS result",
+        &[TEXT],
+        "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
+        "key text",
+    );
+    [acquire, ask, release, release_saving, download]
 }
 
 /// Releases a lock, revoked or not. `result` also says for how long to keep that.

@@ -105,7 +105,7 @@ impl PostgresStore {
             let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
             let rows = self.query_for(locks, &self.queries.acquire, &values, member, lock.timeout).await?;
             let row = Answered(rows.first());
-            if let Some(result) = row.get("result")? {
+            if let Some(result) = self.result_in(&row, lock).await? {
                 return Ok(Reply::Done(result));
             }
             if let Some(fence) = row.get("fence")? {
@@ -139,8 +139,12 @@ impl PostgresStore {
         let query = if polls { &self.queries.poll } else { &self.queries.ask };
         let rows = self.query_for(locks, query, &values, member, lock.timeout).await?;
         let row = Answered(rows.first());
-        if let Some(result) = row.get("result")? {
+        if let Some(result) = self.result_in(&row, locks.iter().find(|lock| lock.idempotent).unwrap_or(lock)).await? {
             return Ok(Reply::Done(result));
+        }
+        if row.get::<i32>("result_bytes")?.is_some() {
+            // The result has expired before it was read.
+            return Box::pin(self.ask(locks, waits)).await;
         }
         if let Some(fence) = row.get("fence")? {
             let contended = row.get("contended")?.unwrap_or_default();
@@ -160,6 +164,18 @@ impl PostgresStore {
             _ => None,
         };
         Ok(Reply::Refused { refusal, ahead })
+    }
+
+    /// The result that an answer has. If it has only the length of one, this reads it.
+    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+        let (None, Some(bytes)) = (row.get::<String>("result")?, row.get::<i32>("result_bytes")?) else {
+            return row.get("result");
+        };
+        let values: [&(dyn ToSql + Sync); 1] = [&lock.key];
+        let read = self.query_for(&[], &self.queries.download, &values, || json!({ "key": lock.key }), lock.timeout);
+        let pool = self.pools.pool()?;
+        let rows = Box::pin(pool.downloads.run(bytes.unsigned_abs() as usize, lock.timeout, read)).await?;
+        Answered(rows.first()).get("result")
     }
 
     fn are_in_doubt(&self, locks: &[Lock<'_>]) -> bool {
@@ -217,13 +233,8 @@ fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
-/// A value for the setting `lock_timeout`, where 0 would mean no limit.
-fn lock_timeout(time: Duration) -> String {
-    millis(time).clamp(1, i32::MAX.into()).to_string()
-}
-
 fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
-    FencingToken::new(fence.unsigned_abs()).filter(|_| lock.fenced)
+    FencingToken::new(fence.try_into().ok()?).filter(|_| lock.fenced)
 }
 
 impl fmt::Debug for PostgresStore {
@@ -273,8 +284,7 @@ impl Store for PostgresStore {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
-            let values: [&(dyn ToSql + Sync); 5] =
-                [&vec![""], &vec![""], &vec![0_i64], &true, &lock_timeout(lock.timeout)];
+            let values: [&(dyn ToSql + Sync); 4] = [&vec![""], &vec![""], &vec![0_i64], &true];
             self.pools.query(Purpose::Renewal, &self.queries.renew, &values, lock.timeout).await.map(drop)
         })
     }
@@ -300,14 +310,16 @@ impl Store for PostgresStore {
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout).await?;
-            Ok(column::<i64>(&rows)?.pop().and_then(|fence| FencingToken::new(fence.unsigned_abs())))
+            let used_up = || StoreError::permanent("the key's fencing tokens have passed 2^53");
+            let fenced = Lock { fenced: true, ..lock };
+            column::<i64>(&rows)?.pop().map(|fence| fencing_token(fence, &fenced).ok_or_else(used_up)).transpose()
         })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.result, &[&lock.key], lock.timeout).await?;
-            Ok(column::<Option<String>>(&rows)?.into_iter().flatten().next())
+            self.result_in(&Answered(rows.first()), &lock).await
         })
     }
 

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
 use super::Settings;
+use super::connection::Health;
 use super::sslmode::Tls;
 use super::url::{Parameters, bad};
 use crate::LockError;
@@ -22,8 +22,7 @@ pub(super) struct Target {
     pub(super) credentials: CredentialsProvider,
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
-    /// How many requests have timed out, on all connections.
-    pub(super) timeouts: Arc<AtomicU64>,
+    pub(super) health: Arc<Health>,
 }
 
 pub(super) struct Host {
@@ -51,7 +50,7 @@ impl Target {
             credentials: settings.credentials.clone(),
             tls,
             connect_timeout,
-            timeouts: Arc::default(),
+            health: Arc::default(),
         })
     }
 

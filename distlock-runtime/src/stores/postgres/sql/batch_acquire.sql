@@ -11,8 +11,10 @@ WITH members AS (
         ON CONFLICT DO NOTHING RETURNING key, token, fence
 ), tried AS (
     SELECT * FROM members LEFT JOIN created USING (key, token)
+), answers AS (
+    SELECT fence, result, ordinality FROM tried WHERE fence IS NOT NULL OR result IS NOT NULL
+    UNION ALL
+    SELECT answer.*, m.ordinality FROM (SELECT * FROM tried WHERE fence IS NULL AND result IS NULL ORDER BY key, ordinality) m,
+        LATERAL public.distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
 )
-SELECT fence, result, ordinality FROM tried WHERE fence IS NOT NULL OR result IS NOT NULL
-UNION ALL
-SELECT answer.*, m.ordinality FROM (SELECT * FROM tried WHERE fence IS NULL AND result IS NULL ORDER BY key, ordinality) m,
-    LATERAL public.distlock_acquire_free(m.key, m.token, m.owner, m.ttl, m.idempotent) answer
+SELECT fence, <result>, ordinality FROM answers

@@ -2,7 +2,7 @@
 --
 -- A refusal turns `synchronous_commit` off for the transaction, and a grant needs it. A null resets the setting.
 WITH members AS (<members>)
-SELECT answer.*, m.ordinality, set_config('synchronous_commit', NULL, true)
+SELECT <answer>, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT * FROM members
     -- These are the settings that `distlock_lock_rows` expects of its callers.

@@ -1,5 +1,5 @@
--- `distlock_renew` with the `lock_timeout` $5. It also returns the negative index of each lock that is revoked.
-WITH renewed AS (SELECT public.distlock_renew($1, $2, $3, $4) AS index WHERE set_config('lock_timeout', $5, true) IS NOT NULL)
+-- Calls `distlock_renew`. It also returns the negative index of each lock that is revoked.
+WITH renewed AS (SELECT public.distlock_renew($1, $2, $3, $4) AS index)
 SELECT index FROM renewed
 UNION ALL
 SELECT -asked.index FROM unnest($1, $2) WITH ORDINALITY asked (key, token, index)

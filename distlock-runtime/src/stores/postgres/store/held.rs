@@ -9,14 +9,11 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
-use super::{PostgresStore, lock_timeout, millis};
+use super::{PostgresStore, millis};
 use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
-
-/// A renewal that is alone waits so long for its row, if that is at most half of its timeout. A batch may have the row for a while.
-const LONE_RENEWAL: Duration = Duration::from_millis(250);
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -32,9 +29,15 @@ impl PostgresStore {
         }
     }
 
-    /// A row that another transaction has locked costs the other renewals a quarter of their timeout.
+    /// A row that another transaction has locked costs the other renewals one `lock_timeout`.
     async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
-        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
+        let Some(mut time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
+        let pool = self.pools.pool().ok();
+        let _counted = pool.as_ref().map(|pool| pool.renewals.count());
+        if pool.is_some_and(|pool| pool.renewals.get() > 1) {
+            // If all connections are dead, one has to be given up in time, for the ping that finds out.
+            time = (time / 2).min(self.pools.target.connect_timeout);
+        }
         let renewing = async {
             loop {
                 let error = match self.renew_all(&locks, time).await {
@@ -71,9 +74,7 @@ impl PostgresStore {
         let (keys, tokens) = keys_and_tokens(locks);
         let ttls: Vec<i64> = locks.iter().map(|(_, lock)| millis(lock.ttl)).collect();
         let shared = locks.iter().any(|(_, lock)| lock.mode.is_shared());
-        let at_least = if locks.len() == 1 { LONE_RENEWAL.min(time / 2) } else { Duration::ZERO };
-        let lock_timeout = lock_timeout(at_least.max(time / 4));
-        let values: [&(dyn ToSql + Sync); 5] = [&keys, &tokens, &ttls, &shared, &lock_timeout];
+        let values: [&(dyn ToSql + Sync); 4] = [&keys, &tokens, &ttls, &shared];
         let rows = self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time).await?;
         column(&rows).map(HashSet::from_iter)
     }

@@ -1,0 +1,72 @@
+//! What keeps a statement from outliving its request on the server.
+//!
+//! A backend doesn't notice that its client has gone while it waits for a row, a standby or the network. Without these limits, each
+//! retry would add one more such backend, with the rows that it has locked.
+
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+/// For how long a statement waits for a row or a table. It keeps its other rows meanwhile, so it soon gives up, and is repeated.
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The same while a batch is split. Each part may be blocked, and the other callers wait for them all. It still outlasts a flush.
+pub(super) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The same for a renewal. It outlasts the other statements, which may have its row.
+pub(super) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// After this many milliseconds, the server ends a transaction whose client neither reads nor goes on.
+const STALLED_CLIENT: u32 = 5_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Limits {
+    /// How long the client waits for the answer.
+    pub(super) time: Duration,
+    pub(super) lock_timeout: Duration,
+}
+
+impl Limits {
+    pub(super) fn within(time: Duration) -> Limits {
+        Limits { time, lock_timeout: LOCK_TIMEOUT }
+    }
+
+    /// The commands that set these limits for a `scope`: `SESSION` or `LOCAL`. A lower `statement_timeout` of the user stays.
+    pub(super) fn commands(self, scope: &str, of_user: Option<Duration>) -> String {
+        let statement = millis((self.time * 3 / 4).min(of_user.unwrap_or(Duration::MAX)));
+        let lock = millis(self.lock_timeout.min(self.time / 2));
+        format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
+    }
+}
+
+/// The commands that end the transaction of a paused or partitioned client.
+pub(super) fn for_stalled_client(scope: &str) -> String {
+    format!(
+        "SET {scope} tcp_user_timeout = {STALLED_CLIENT}; SET {scope} idle_in_transaction_session_timeout = {STALLED_CLIENT}"
+    )
+}
+
+/// 0 would mean no limit.
+fn millis(time: Duration) -> u128 {
+    time.as_millis().clamp(1, i32::MAX.unsigned_abs().into())
+}
+
+/// A process of the server. Its id alone may come back, or belong to somebody else after a failover.
+#[derive(Clone, Copy)]
+pub(super) struct Backend {
+    pub(super) pid: i32,
+    /// In microseconds since 1970.
+    pub(super) start: i64,
+}
+
+/// Ends the backends of our connections that were closed without an answer. No timeout ends a commit that waits for a standby.
+pub(super) async fn terminate(client: &Client, backends: &[Backend]) {
+    let ours: Vec<_> = backends.iter().map(|Backend { pid, start }| format!("({pid}, {start})")).collect();
+    let sql = format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+         WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
+        ours.join(",")
+    );
+    // Our user may have changed since, or may lack this right.
+    drop(client.batch_execute(&sql).await);
+}
