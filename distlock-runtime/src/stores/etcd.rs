@@ -3,6 +3,7 @@
 mod service;
 mod operator;
 mod layout;
+mod requests;
 mod batches;
 mod sender;
 mod leases;

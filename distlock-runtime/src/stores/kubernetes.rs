@@ -2,7 +2,9 @@
 
 mod service;
 mod lease;
+mod rights;
 mod api;
+mod throttle;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

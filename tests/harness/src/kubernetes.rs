@@ -17,7 +17,7 @@ pub const APP_TOKEN: &str = "app-token";
 pub const ADMIN_TOKEN: &str = "admin-token";
 
 /// Those that the guide names.
-const VERBS: [&str; 5] = ["get", "list", "create", "patch", "delete"];
+const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 pub struct Kubernetes {
     pub server: Daemon,
@@ -111,6 +111,17 @@ impl Kubernetes {
 
     /// Sends a request as the administrator. Returns `None` if it fails.
     pub async fn request(&self, method: &str, path: &str, body: Option<Value>) -> Option<Value> {
+        self.curl(method, path, body).await.map(|answer| serde_json::from_slice(&answer).unwrap_or_default())
+    }
+
+    /// The sum of the server's metrics whose lines contain all these texts.
+    pub async fn count(&self, texts: &[&str]) -> u64 {
+        let metrics = String::from_utf8(self.curl("GET", "/metrics", None).await.unwrap()).unwrap();
+        let lines = metrics.lines().filter(|line| texts.iter().all(|text| line.contains(text)));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    }
+
+    async fn curl(&self, method: &str, path: &str, body: Option<Value>) -> Option<Vec<u8>> {
         let mut curl = Command::new("curl");
         curl.args([
             "--silent",
@@ -127,7 +138,7 @@ impl Kubernetes {
         curl.args(["--oauth2-bearer", ADMIN_TOKEN, &format!("https://{}{path}", self.address)]);
         curl.args(body.into_iter().flat_map(|body| ["--json".to_owned(), body.to_string()]));
         let output = tokio::task::spawn_blocking(move || curl.output().unwrap()).await.unwrap();
-        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap_or_default())
+        output.status.success().then_some(output.stdout)
     }
 
     /// The Leases of a namespace, as etcd has them.

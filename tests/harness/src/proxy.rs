@@ -43,6 +43,8 @@ pub enum Trip {
     Late(Duration),
     /// The server gets the command, and its reply comes this much later, and what is answered behind it.
     LateReply(Duration),
+    /// The server never gets the command. The proxy answers with what this function makes of it, and falls silent.
+    Answer(fn(&[u8]) -> Vec<u8>),
 }
 
 /// A proxy before a server, which passes everything on until told otherwise.
@@ -119,6 +121,11 @@ impl Proxy {
         self.link.state.send_modify(|state| state.flow_mut(way).delay = time);
     }
 
+    /// What goes one way shares this bandwidth, over all connections.
+    pub fn throttle(&self, way: Way, bytes_per_second: u32) {
+        self.link.state.send_modify(|state| state.flow_mut(way).bytes_per_second = Some(bytes_per_second));
+    }
+
     /// Lets everything pass again at once, what was held back included.
     pub fn pass(&self) {
         self.link.state.send_modify(|state| *state = State { resets: state.resets, ..State::default() });
@@ -166,6 +173,11 @@ impl Proxy {
     /// Waits until the command of [`Trip::Late`] has reached the server.
     pub async fn delivered(&self) {
         soon("the late command", self.link.delivered.subscribe().wait_for(|has| *has)).await.unwrap();
+    }
+
+    /// Connections that are open now.
+    pub fn open_connections(&self) -> usize {
+        Arc::strong_count(&self.link.open) - 1
     }
 
     /// Connections that were made over this link so far.

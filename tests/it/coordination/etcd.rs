@@ -4,6 +4,7 @@ use distlock::{Credentials, LostReason};
 use futures_util::future::join_all;
 use harness::certificates::Certificates;
 use harness::etcd::{Etcd, Options};
+use harness::proxy::Trip;
 use serde_json::json;
 
 use super::*;
@@ -93,6 +94,42 @@ async fn concurrent_calls_share_transactions_and_leases() {
     assert!(etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap().len() < 20);
 }
 
+/// For a user other than root, a current etcd checks the rights to all keys of a lease at each put.
+#[tokio::test]
+async fn with_a_login_a_lease_has_few_keys() {
+    let etcd = Options::single("").start().await;
+    let locks = connect(format!("etcd://app:password@{}", etcd.addresses[0])).await;
+    let _guard = hold(locks.lock_all((0..256).map(|key| key.to_string())).ttl(FOR_EVER)).await;
+    let mut sizes = Vec::new();
+    for lease in etcd.post("lease/leases", &json!({})).await["leases"].as_array().unwrap() {
+        let lease = etcd.post("lease/timetolive", &json!({ "ID": lease["ID"], "keys": true })).await;
+        sizes.push(lease["keys"].as_array().map_or(0, Vec::len));
+    }
+    assert!(sizes.iter().sum::<usize>() >= 256 && sizes.iter().all(|keys| *keys <= 50), "{sizes:?}");
+}
+
+#[tokio::test]
+async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
+    /// A GOAWAY of HTTP/2 that names no stream as processed.
+    fn go_away(_: &[u8]) -> Vec<u8> {
+        vec![0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
+    }
+    /// Resets the stream whose frame has the key, with the code `REFUSED_STREAM`.
+    fn refuse(frames: &[u8]) -> Vec<u8> {
+        let (frame, rest) = frames.split_at(9 + usize::from(u16::from_be_bytes([frames[1], frames[2]])));
+        let has_the_key = frame.windows(7).any(|text| text == b"crossed");
+        if has_the_key { vec![0, 0, 4, 3, 0, 0, 0, 0, frame[8], 0, 0, 0, 7] } else { refuse(rest) }
+    }
+    let etcd = Options::single("").start().await;
+    let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
+    let locks = connect(format!("etcd://{}", proxy.address())).await;
+    for (times, answer) in (1..).zip([go_away, refuse]) {
+        proxy.arm("crossed", 0, Trip::Answer(answer));
+        release(hold(locks.lock("crossed")).await).await;
+        proxy.tripped(times).await;
+    }
+}
+
 #[tokio::test]
 async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
     let (etcd, locks) = single().await;
@@ -137,17 +174,19 @@ async fn the_longest_result_is_saved() {
 }
 
 /// A restart starts each lease again, so only the count of hours ends this result.
+#[rstest::rstest]
 #[tokio::test]
-async fn a_long_result_is_revoked_after_its_hours() {
+async fn a_result_is_revoked_after_its_hours(#[values((600, 2), (7_200, 4))] case: (u64, u32)) {
+    let (seconds, hours) = case;
     let (etcd, locks) = single().await;
     eventually("the first hour", async || etcd.list("lock:%hour").await.len() == 2).await;
-    locks.lock("k").idempotent(Duration::from_secs(7_200)).run(async { Ok::<_, LockError>(1) }).await.unwrap();
-    for hour in 1..=4 {
+    locks.lock("k").idempotent(Duration::from_secs(seconds)).run(async { Ok::<_, LockError>(1) }).await.unwrap();
+    for hour in 1..=hours {
         assert_eq!(etcd.list("lock:%results/").await.len(), 1, "in hour {hour}");
         etcd.delete("lock:%hour").await;
         let _starting = connect(etcd.url()).await;
         eventually("the next hour", async || etcd.list("lock:%hour").await.len() == 2).await;
-        if hour == 4 {
+        if hour == hours {
             eventually("the revocation", async || etcd.list("lock:%results/").await.is_empty()).await;
         }
     }

@@ -1,3 +1,6 @@
+mod polite;
+
+use futures_util::future::join_all;
 use harness::daemon::words;
 use harness::kubernetes::{ADMIN_TOKEN, Kubernetes, leases_path, program};
 use serde_json::{Value, json};
@@ -18,11 +21,23 @@ async fn on_one_server() {
         a_renewal_in_flight_keeps_its_node(&locks),
         logins_rotate_and_refusals_name_their_fix(&cluster),
         a_deleted_lease_stays_deleted(&cluster, &locks),
+        odd_leases_do_not_block_their_key(&cluster, &locks),
+        a_role_may_name_its_leases(&cluster),
+        polite::a_standby_sends_few_requests(&cluster),
+        polite::retry_after_is_kept(&cluster),
     );
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {
     cluster.leases(namespace).await.into_iter().find(|lease| lease["metadata"]["name"] == name)
+}
+
+/// Each rule has its verbs, and the names of its Leases if it isn't for all.
+async fn set_role(cluster: &Kubernetes, namespace: &str, rules: &[(&[&str], &[&str])]) {
+    let path = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/distlock");
+    let rule = |(verbs, names): &(&[&str], &[&str])| json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs, "resourceNames": names });
+    let role = json!({ "metadata": { "name": "distlock" }, "rules": rules.iter().map(rule).collect::<Vec<_>>() });
+    cluster.request("PUT", &path, Some(role)).await.unwrap();
 }
 
 /// `kube-scheduler` elects its leader with client-go.
@@ -62,7 +77,7 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     );
 }
 
-/// A cron job has observed nothing, and makes one attempt. The holder's `renewTime` means nothing.
+/// A cron job has observed nothing, and makes one attempt. The holder's `renewTime` alone ends no Lease.
 async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     cluster.create_namespace("jobs").await;
     let crashed = async |name: &str, seconds: u32, labels: Value| {
@@ -108,7 +123,7 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
     cluster.request("DELETE", &format!("{accounts}/app"), None).await;
     eventually("the old token to fail", async || locks.ping().await.is_err()).await;
     // Each 401 ends the connection that they share.
-    for refused in futures_util::future::join_all((0..16).map(|_| locks.status("k"))).await {
+    for refused in join_all((0..16).map(|_| locks.status("k"))).await {
         assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("401")), "{refused:?}");
     }
     new_token().await;
@@ -119,10 +134,7 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
         .await;
     is_refused(builder(cluster.url("default")), "a Role must grant").await;
     cluster.create_namespace("weak").await;
-    let role = "/apis/rbac.authorization.k8s.io/v1/namespaces/weak/roles/distlock";
-    let mut weak = cluster.request("GET", role, None).await.unwrap();
-    weak["rules"][0]["verbs"] = json!(["get", "list", "create", "update", "delete"]);
-    cluster.request("PUT", role, Some(weak)).await.unwrap();
+    set_role(cluster, "weak", &[(&["get", "list", "create", "update", "delete"], &[])]).await;
     let lacks_patch = async || {
         builder(cluster.url("weak")).build().await.is_err_and(|error| error.to_string().contains("cannot patch"))
     };
@@ -136,4 +148,66 @@ async fn a_deleted_lease_stays_deleted(cluster: &Kubernetes, locks: &LockManager
     cluster.request("DELETE", &format!("{}/deleted", leases_path("shop")), None).await.unwrap();
     soon("the loss", guard.lease().lost()).await;
     assert_eq!(lease(cluster, "shop", "deleted").await, None);
+}
+
+async fn odd_leases_do_not_block_their_key(cluster: &Kubernetes, locks: &LockManager) {
+    let guard = hold(locks.lock("finalized").ttl(FOR_EVER)).await;
+    let mut finalized = cluster.request("GET", &format!("{}/finalized", leases_path("shop")), None).await.unwrap();
+    finalized["metadata"]["finalizers"] = json!(["example.com/backup"]);
+    cluster.request("PUT", &format!("{}/finalized", leases_path("shop")), Some(finalized)).await.unwrap();
+    release(guard).await;
+    release(hold(locks.lock("finalized")).await).await;
+    let found = lease(cluster, "shop", "finalized").await.unwrap();
+    assert!(found["metadata"]["deletionTimestamp"].is_null() && found["spec"]["leaseTransitions"] == 1, "{found}");
+
+    let endless = json!({ "metadata": { "name": "endless" }, "spec": { "holderIdentity": "gone" } });
+    cluster.create(&leases_path("shop"), endless).await;
+    assert_eq!(holder(locks, "endless").await, "gone");
+    release(hold(locks.lock("endless").wait(LONG)).await).await;
+}
+
+async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
+    cluster.create_namespace("named").await;
+    set_role(cluster, "named", &[(&["create"], &[]), (&["get", "patch", "delete"], &["job"])]).await;
+    let before = connect(cluster.url("named")).await;
+    eventually("the Role to apply", async || before.status("other").await.is_err()).await;
+    let locks = connect(cluster.url("named")).await;
+    release(hold(locks.lock("job")).await).await;
+    let error = locks.lock("job").fencing_token(true).acquire().await.unwrap_err();
+    assert!(error.to_string().contains("need the Lease `distlock-tokens`"), "{error}");
+}
+
+/// Some clusters have the time in nanoseconds as their `resourceVersion`. After a restart, etcd goes on from its last compaction.
+#[tokio::test]
+async fn tokens_rise_with_versions_of_19_digits() {
+    const REVISION: u64 = 1_768_821_682_186_527_019;
+    let cluster = Kubernetes::start().await;
+    cluster.create_namespace("shop").await;
+    let (one, other) = (connect(cluster.url("shop")).await, connect(cluster.url("shop")).await);
+    let mut last = token(&one).await;
+
+    cluster.server.kill();
+    cluster.etcd.post("kv/compaction", &json!({ "revision": 2, "physical": true })).await;
+    let (file, mark) = (cluster.etcd.folder.path().join("m0/member/snap/db"), b"finishedCompactRev");
+    let has_mark = |data: &[u8]| data.windows(mark.len()).any(|text| text == mark);
+    eventually("the compaction on the disk", async || has_mark(&std::fs::read(&file).unwrap())).await;
+    cluster.etcd.members[0].kill();
+    let mut data = std::fs::read(&file).unwrap();
+    for at in 0..data.len() {
+        if data[at..].starts_with(mark) {
+            data[at + mark.len()..][..8].copy_from_slice(&REVISION.to_be_bytes());
+        }
+    }
+    std::fs::write(&file, data).unwrap();
+    cluster.etcd.restart().await;
+    cluster.restart().await;
+
+    for locks in [&one, &other, &one, &other] {
+        let next = token(locks).await;
+        assert!(next > std::mem::replace(&mut last, next));
+    }
+    let tokens = cluster.request("GET", &format!("{}/distlock-tokens", leases_path("shop")), None).await.unwrap();
+    assert_eq!(tokens["metadata"]["resourceVersion"].as_str().unwrap().len(), 19);
+    join_all((0..32).map(|key| hold(one.lock(format!("key-{key}")).fencing_token(true)))).await;
+    tokens_are_above_the_time(&one).await;
 }

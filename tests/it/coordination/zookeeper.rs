@@ -4,10 +4,12 @@ use distlock::LostReason;
 use harness::certificates::Certificates;
 use harness::daemon::words;
 use harness::proxy::Trip;
-use harness::zookeeper::client::{Client, Error};
+use harness::zookeeper::client::{Acls, Client, CreateMode, CreateOptions, Error};
 use harness::zookeeper::{JAVA, Options, ZooKeeper, class_path};
 
 use super::*;
+
+const PERSISTENT: CreateOptions<'_> = CreateMode::Persistent.with_acls(Acls::anyone_all());
 
 /// The session is long, since its heartbeats queue behind a test's other requests.
 async fn single() -> (ZooKeeper, LockManager) {
@@ -179,5 +181,54 @@ async fn tls_verifies_both_sides() {
     release(hold(locks.lock("k")).await).await;
     for wrong in [format!("cacert={stranger}&cert={client}&key={key}"), format!("cacert={authority}")] {
         is_refused(url(wrong), "certificate").await;
+    }
+}
+
+/// The server deletes no container during the test.
+#[tokio::test]
+async fn only_own_parents_are_deleted() {
+    let flags = "-Dznode.container.checkIntervalMs=3600000".to_owned();
+    let server = Options { flags, ..Options::single("") }.start().await;
+    let (locks, client) = (connect(format!("{}/fleet", server.url())).await, server.client().await);
+    let theirs = [("bus", "line 7"), ("empty", ""), ("alike", "distlocK")];
+    for (key, data) in theirs {
+        client.create(&format!("/fleet/{key}"), data.as_bytes(), &PERSISTENT).await.unwrap();
+    }
+    for key in ["bus", "empty", "alike", "ours"] {
+        let reader = || hold(locks.lock(key).mode(distlock::Mode::Read));
+        for guard in [reader().await, reader().await] {
+            release(guard).await;
+        }
+        // A nested call saves its result while the lock stays.
+        locks.lock(key).run(pay(&locks, key, String::new())).await.unwrap();
+        let readers = [reader().await, reader().await];
+        futures_util::future::join_all(readers.map(release)).await;
+    }
+    eventually("our parent to go", async || client.check_stat("/fleet/ours").await == Ok(None)).await;
+    for (key, data) in theirs {
+        let (found, stat) = client.get_data(&format!("/fleet/{key}")).await.unwrap();
+        assert_eq!((found.as_slice(), stat.version, stat.num_children), (data.as_bytes(), 0, 0), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_needs_rights_only_on_its_subtree() {
+    let server = Options::single("").start().await;
+    let client = server.client().await;
+    client.create("/shop", &[], &PERSISTENT).await.unwrap();
+    client.set_acl("/", &Acls::anyone_read(), None).await.unwrap();
+    for root in ["shop/locks", "shop/team/locks", "shop"] {
+        release(hold(connect(format!("{}/{root}", server.url())).await.lock("k")).await).await;
+    }
+}
+
+#[tokio::test]
+async fn local_sessions_name_their_fix() {
+    let ensemble = Options { config: "localSessionsEnabled=true".to_owned(), ..Options::default() }.start().await;
+    for address in &ensemble.addresses {
+        let call =
+            async { builder(format!("zookeeper://{address}")).build().await?.lock("k").wait(LONG).acquire().await };
+        let error = call.await.unwrap_err();
+        assert!(!error.is_transient() && error.to_string().contains("localSessionsUpgradingEnabled"), "{error}");
     }
 }

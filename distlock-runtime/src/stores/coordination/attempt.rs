@@ -44,10 +44,10 @@ impl<S: Service> CoordinatedStore<S> {
     /// The registry knows what a dropped attempt may have left.
     pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &Stay) -> Reply<Outcome> {
         let lock = &Lock { save: None, ..*lock };
-        let known = self.registry.begin(lock);
+        let (attempt, known) = self.registry.begin(lock);
         let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, Stay::Waiting(_));
         let outcome = self.decide(lock, stay, is_new).await;
-        self.registry.end(lock);
+        self.registry.end(attempt);
         outcome
     }
 

@@ -23,8 +23,8 @@ const MOST_KEYS: usize = 50_000;
 pub(super) struct Observations(Mutex<HashMap<String, Observed>>);
 
 struct Observed {
-    /// By name and revision.
-    nodes: HashMap<(String, i64), Observation>,
+    /// By name, creation and version.
+    nodes: HashMap<(String, i64, String), Observation>,
     until: Time,
 }
 
@@ -46,7 +46,7 @@ impl Observations {
             Observed { nodes: HashMap::new(), until: now.saturating_add(longest).saturating_add(MEMORY) };
         let mut remaining = Vec::with_capacity(nodes.len());
         for (position, node) in nodes.iter().enumerate() {
-            let id = (node.name.clone(), node.revision);
+            let id = (node.name.clone(), node.created, node.version.clone());
             let mut observation = known.get(&id).copied().unwrap_or(Observation { first: now, turn: None });
             observation.turn = observation.turn.or((position < admitted).then_some(now));
             remaining.push(observation.remaining(node, now));

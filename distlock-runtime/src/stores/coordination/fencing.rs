@@ -3,6 +3,10 @@
 //! Revisions and the base only rise, and a holder reads the base while it holds the lock. So tokens rise without any clock. The base is
 //! raised to keep tokens above the time in microseconds, which those of Redis and PostgreSQL are. That carries them over a move from
 //! another store, and over a restored backup.
+//!
+//! On Kubernetes, a revision may be too large for that, or no number. From then on, each token comes from a counter beside the base.
+
+use tokio::time::timeout;
 
 use super::attempt::{ROUNDS, races};
 use super::{CoordinatedStore, Reply, Service};
@@ -11,9 +15,36 @@ use crate::clock::unix_micros;
 use crate::store::{Lock, StoreError};
 
 /// How far a raise goes beyond the present, in microseconds. So there is at most one a second.
-const LEAD: i64 = 1_000_000;
+const LEAD: i128 = 1_000_000;
 
-const STEP: i64 = FencingToken::STEP.cast_signed();
+const STEP: i128 = FencingToken::STEP as i128;
+
+const LAST_TOKEN: i128 = FencingToken::MAX.get() as i128;
+
+/// No store counts this many writes. Such a revision is a time, and may rise too fast.
+const LARGE_REVISION: i64 = 1 << 40;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Base {
+    pub(crate) value: i64,
+    /// The last token, once there is a counter.
+    pub(crate) last: Option<i64>,
+}
+
+pub(crate) struct Stored {
+    pub(crate) base: Base,
+    pub(crate) version: String,
+}
+
+impl Stored {
+    pub(crate) fn parse(value: &[u8], last: Option<&str>, version: String) -> Reply<Stored> {
+        let damaged =
+            || StoreError::permanent("the stored base of the fencing tokens is no number; restore or delete it");
+        let number = |text: &str| text.trim().parse().map_err(|_| damaged());
+        let base = Base { value: number(&String::from_utf8_lossy(value))?, last: last.map(number).transpose()? };
+        Ok(Stored { base, version })
+    }
+}
 
 impl<S: Service> CoordinatedStore<S> {
     /// Returns `None` if the lock isn't held.
@@ -22,21 +53,85 @@ impl<S: Service> CoordinatedStore<S> {
         let Some(revision) = self.registry.get(lock).and_then(|record| Some(record.granted()?.revision)) else {
             return Ok(None);
         };
-        let lowest = unix_micros().cast_signed().saturating_sub(STEP.saturating_mul(revision));
-        let base = self.base_from(lowest, lock).await?;
+        let base = self.next_base(revision, lock).await?;
         let Some(node) = self.rewrite(lock, true).await? else { return Ok(None) };
-        let token = u64::try_from(base.saturating_add(STEP.saturating_mul(node.revision))).ok();
-        let used_up = || StoreError::permanent("the store's fencing tokens have passed 2^53");
-        token.and_then(FencingToken::new).map(Some).ok_or_else(used_up)
+        let token = base.last.map(i128::from).or_else(|| Some(sum(base.value, node.revision?)));
+        token.and_then(|token| FencingToken::new(token.try_into().ok()?)).map(Some).ok_or_else(used_up)
     }
 
-    async fn base_from(&self, lowest: i64, lock: &Lock<'_>) -> Reply<i64> {
+    async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Reply<Base> {
+        let mut turn = None;
         for _ in 0..ROUNDS {
-            match self.service.base(lock.timeout).await? {
-                Some(base) if base.value >= lowest => return Ok(base.value),
-                old => self.service.set_base(old, lowest.saturating_add(LEAD), lock.timeout).await?,
+            let stored = self.service.base(lock.timeout).await?;
+            let old = stored.as_ref().map(|stored| stored.base);
+            let new = next(old, revision, unix_micros().into(), S::HAS_COUNTER).ok_or_else(used_up)?;
+            if old == Some(new) || self.service.set_base(stored.as_ref(), new, lock.timeout).await? {
+                return Ok(new);
+            }
+            if new.last.is_some() && turn.is_none() {
+                // The caller whose turn it is may be stalled.
+                turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }
         Err(races())
+    }
+}
+
+/// The base for the next token. `now` is in microseconds. Returns `None` if no higher token can be made.
+fn next(old: Option<Base>, revision: Option<i64>, now: i128, has_counter: bool) -> Option<Base> {
+    let Base { value, last } = old.unwrap_or_default();
+    let by_revision = revision.map(|revision| sum(value, revision));
+    let counted = |after: i128| Some(Base { value, last: Some((after + STEP).max(now).try_into().ok()?) });
+    if let Some(last) = last {
+        return counted(last.into());
+    }
+    let raised = by_revision.map(|token| match old {
+        Some(_) if token >= now => (value.into(), token),
+        _ => (i128::from(value) + now + LEAD - token, now + LEAD),
+    });
+    match raised {
+        Some((value, _)) if !has_counter || revision < Some(LARGE_REVISION) => {
+            Some(Base { value: value.try_into().ok()?, last: None })
+        }
+        Some((_, token)) if token <= LAST_TOKEN => counted(token),
+        // No token was made from such a revision, and earlier ones were about the time.
+        _ => counted((now + LEAD).max(value.into())),
+    }
+}
+
+fn sum(base: i64, revision: i64) -> i128 {
+    i128::from(base) + STEP * i128::from(revision)
+}
+
+fn used_up() -> StoreError {
+    StoreError::permanent("the store's fencing tokens have passed 2^53, or its revision is too large to make one")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000_000;
+    const NANOSECONDS: i64 = 1_768_821_682_186_527_019;
+
+    #[test]
+    fn a_revision_makes_a_token_or_starts_the_counter() {
+        let base = |value, last| Some(Base { value, last });
+        let first = NOW + 1_000_016;
+        for (old, revision, has_counter, expected) in [
+            (None, Some(1), true, base(NOW + 999_984, None)),
+            (base(NOW, None), Some(1), true, base(NOW, None)),
+            (base(5, None), Some(1), false, base(NOW + 999_984, None)),
+            (None, Some(NANOSECONDS), false, None),
+            (None, Some(NANOSECONDS), true, base(0, Some(first))),
+            (None, None, true, base(0, Some(first))),
+            (base(NOW, None), Some(NANOSECONDS), true, base(NOW, Some(first))),
+            (base(NOW, None), Some(1 << 48), true, base(NOW, Some(NOW + (1 << 52) + 16))),
+            (base(0, Some(first)), Some(1), true, base(0, Some(first + 16))),
+            (base(0, Some(7)), None, true, base(0, Some(NOW))),
+            (base(0, Some(i64::MAX)), None, true, None),
+        ] {
+            assert_eq!(next(old, revision, NOW.into(), has_counter), expected, "{old:?} at {revision:?}");
+        }
     }
 }

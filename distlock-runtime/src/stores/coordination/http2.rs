@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::request::Builder;
@@ -16,28 +16,34 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::Reply;
 use super::link::Task;
 use super::target::{Host, Target};
+use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
 use crate::stores::certificates::hint;
+use crate::stores::handshake::handshake;
 use crate::stores::tls::{Trust, config};
 
 /// After this time, the next server is tried beside a silent one.
 const HEAD_START: Duration = Duration::from_millis(250);
 
+/// How many bytes of one answer may be in flight.
+pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+
 /// No answer that distlock asks for is nearly as long.
 const LONGEST_BODY: usize = 256 << 20;
 
-/// Why a request has failed that came after a GOAWAY. The server hasn't looked at it, so it can be sent again.
+/// Why a request has failed that crossed a GOAWAY, or whose stream was refused. The server hasn't looked at it, so it can be sent again.
 pub(crate) const UNPROCESSED: &str = "the server takes no more requests on it";
 
 pub(crate) struct Http2 {
     sender: SendRequest<Bytes>,
     origin: String,
+    watches: Gauge,
     _task: Task,
 }
 
@@ -62,7 +68,7 @@ pub(crate) async fn connect<C, F: Future<Output = Reply<C>>>(
     greet: impl Fn(Http2, String) -> F,
 ) -> Reply<(C, Driver)> {
     let (tls, greet) = (&tls(target)?, &greet);
-    let try_host = async |(index, host): (usize, &Host)| {
+    let open = async |index: usize, host: &Host| {
         let name = format!("{} at {host}", target.store);
         let (http, driver) = Http2::open(host, tls.as_ref()).await.map_err(|why| unreachable(&name, &why))?;
         let greeted = greet(http, name).await?;
@@ -72,17 +78,17 @@ pub(crate) async fn connect<C, F: Future<Output = Reply<C>>>(
     let first = next.fetch_add(1, Ordering::Relaxed) % target.hosts.len();
     let mut hosts = target.hosts.iter().enumerate().cycle().skip(first).take(target.hosts.len());
     let (mut pending, mut errors) = (FuturesUnordered::new(), Vec::<StoreError>::new());
-    let deadline = Instant::now() + target.connect_timeout;
-    while Instant::now() < deadline {
-        pending.extend(hosts.next().map(try_host));
-        match timeout_at(deadline.min(Instant::now() + HEAD_START), pending.next()).await {
-            Ok(Some(Ok(connected))) => return Ok(connected),
-            Ok(Some(Err(error))) => errors.push(error),
-            Ok(None) => break,
-            Err(_) => {}
+    loop {
+        if let Some((index, host)) = hosts.next() {
+            pending.push(handshake(target.connect_timeout, open(index, host)));
+        }
+        match timeout(HEAD_START, pending.next()).await {
+            Ok(Some(Some(Ok(connected)))) => return Ok(connected),
+            Ok(Some(Some(Err(error)))) => errors.push(error),
+            Ok(None) => return Err(target.unreachable(errors)),
+            Ok(Some(None)) | Err(_) => {}
         }
     }
-    Err(target.unreachable(errors))
 }
 
 fn tls(target: &Target) -> Reply<Option<TlsConnector>> {
@@ -121,12 +127,12 @@ impl Http2 {
         };
         let mut builder = h2::client::Builder::new();
         // A watch that nobody polls must not use up the connection's window, and each that ends is a reset.
-        builder.initial_connection_window_size(1 << 30).initial_window_size(256 << 10);
+        builder.initial_connection_window_size(1 << 30).initial_window_size(STREAM_WINDOW);
         builder.max_concurrent_reset_streams(4_096).max_local_error_reset_streams(None).enable_push(false);
         let (sender, connection) = builder.handshake(socket).await.map_err(text)?;
         let driver = tokio::spawn(async { drop(connection.await) });
         let origin = format!("{}://{host}", if tls.is_some() { "https" } else { "http" });
-        Ok((Http2 { sender, origin, _task: Task::of(&driver) }, driver))
+        Ok((Http2 { sender, origin, watches: Gauge::default(), _task: Task::of(&driver) }, driver))
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> Builder {
@@ -134,13 +140,9 @@ impl Http2 {
         request.header("user-agent", concat!("distlock/", env!("CARGO_PKG_VERSION")))
     }
 
-    pub(crate) fn max_streams(&self) -> usize {
-        self.sender.current_max_send_streams()
-    }
-
-    /// Whether the server has sent a GOAWAY, as it does to balance its load, or before it stops.
-    pub(crate) fn is_going_away(&self) -> bool {
-        matches!(self.sender.clone().ready().now_or_never(), Some(Err(_)))
+    /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals always have one.
+    pub(crate) fn admit_watch(&self) -> Option<Counted> {
+        (self.watches.get() < self.sender.current_max_send_streams() / 2).then(|| self.watches.count())
     }
 
     /// Sends a request, and reads its whole answer.
@@ -162,7 +164,7 @@ impl Http2 {
     ) -> Result<(ResponseFuture, SendStream<Bytes>), String> {
         // The error would quote the header.
         let request = request.body(()).map_err(|_| "the token has characters that HTTP doesn't allow")?;
-        let mut sender = self.sender.clone().ready().await.map_err(unsent)?;
+        let mut sender = self.sender.clone().ready().await.map_err(|_| UNPROCESSED)?;
         let (response, mut stream) = sender.send_request(request, body.is_empty() && is_whole).map_err(unsent)?;
         if !body.is_empty() {
             // A server may answer before it has read the body.
@@ -181,8 +183,8 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
 }
 
 fn unsent(error: h2::Error) -> String {
-    let is_refused = error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR);
-    if is_refused { UNPROCESSED.to_owned() } else { text(error) }
+    let refusal = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+    if error.is_remote() && error.reason() == Some(refusal) { UNPROCESSED.to_owned() } else { text(error) }
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -1,7 +1,7 @@
 //! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives it, so no caller can block it.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::Reply;
 use super::target::Target;
 use crate::clock::Time;
+use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::{LockError, task};
 
@@ -23,6 +24,9 @@ const SHORTEST_SILENCE: Duration = Duration::from_millis(250);
 
 /// How long the requests on a retired connection may go on.
 const DRAIN: Duration = Duration::from_secs(60);
+
+/// How often a retired connection looks whether it still has requests.
+const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
 type Outcome<C> = Option<Reply<Arc<Connection<C>>>>;
 
@@ -40,8 +44,18 @@ pub(crate) struct Connection<C> {
     pub(crate) name: String,
     /// When the first request after the last answer was sent.
     silent_since: AtomicU64,
-    is_retired: AtomicBool,
-    is_closed: watch::Sender<bool>,
+    phase: watch::Sender<Phase>,
+    requests: Gauge,
+    /// While this counts something, a silence doesn't retire the connection.
+    pub(crate) pins: Gauge,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    #[default]
+    Open,
+    Retired,
+    Closed,
 }
 
 impl<C> Link<C> {
@@ -78,7 +92,7 @@ impl<C> Link<C> {
         let mut latest = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
         let is_current = |attempt: &&watch::Receiver<Outcome<C>>| match &*attempt.borrow() {
             None => attempt.has_changed().is_ok(),
-            Some(outcome) => outcome.as_ref().is_ok_and(|connection| !connection.is_retired.load(Ordering::Relaxed)),
+            Some(outcome) => outcome.as_ref().is_ok_and(|connection| *connection.phase.borrow() == Phase::Open),
         };
         if let Some(attempt) = latest.as_ref().filter(is_current) {
             return attempt.clone();
@@ -96,14 +110,12 @@ impl<C> Attempt<C> {
         self.0.send_replace(Some(Err(error.nothing_done())));
     }
 
-    /// Offers a connection until `driver` ends, somebody closes it, or the store is dropped.
+    /// Offers a connection until `driver` ends, somebody closes it, or nobody uses it any more.
     pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
         self.0.send_replace(Some(Ok(connection.clone())));
         let unused = async {
-            self.0.closed().await;
-            if connection.is_retired.load(Ordering::Relaxed) {
-                sleep(DRAIN).await;
-            }
+            select(pin!(self.0.closed()), pin!(connection.retired())).await;
+            let _ = timeout(DRAIN, connection.drained()).await;
         };
         select(select(pin!(driver), pin!(connection.closed())), pin!(unused)).await;
         connection.close();
@@ -112,12 +124,14 @@ impl<C> Attempt<C> {
 
 impl<C> Connection<C> {
     pub(crate) fn new(client: C, name: String) -> Arc<Connection<C>> {
-        let (is_retired, is_closed) = Default::default();
-        Arc::new(Connection { client, name, silent_since: u64::MAX.into(), is_retired, is_closed })
+        let (phase, requests, pins) = Default::default();
+        Arc::new(Connection { client, name, silent_since: u64::MAX.into(), phase, requests, pins })
     }
 
-    /// Awaits a request. If nothing at all is answered for that long, the connection is closed, and the next one goes to another server.
+    /// Awaits a request. If nothing at all is answered for that long, the connection is retired, and the next one goes to another server.
+    /// Other requests go on, because they may have more time.
     pub(crate) async fn within<T>(&self, time: Duration, request: impl Future<Output = T>) -> Reply<T> {
+        let _counted = self.requests.count();
         self.silent_since.fetch_min(Time::now().as_nanos(), Ordering::Relaxed);
         match timeout(time, select(pin!(request), pin!(self.closed()))).await {
             Ok(Either::Left((answer, _))) => {
@@ -129,27 +143,44 @@ impl<C> Connection<C> {
                 .now_or_never()
                 .ok_or_else(|| StoreError::interrupted(format!("the connection to {} was closed", self.name))),
             Err(_) => {
-                let silent_since = Time::from_nanos(self.silent_since.load(Ordering::Relaxed));
-                if Time::now().saturating_since(silent_since) >= time.max(SHORTEST_SILENCE) {
-                    self.close();
+                if self.is_silent_for(time) && self.pins.get() == 0 {
+                    self.retire();
                 }
                 Err(StoreError::unanswered(format!("{} did not answer within {time:?}", self.name)))
             }
         }
     }
 
+    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
+        let silent_since = Time::from_nanos(self.silent_since.load(Ordering::Relaxed));
+        Time::now().saturating_since(silent_since) >= time.max(SHORTEST_SILENCE)
+    }
+
     /// Has further requests use a new connection, and lets those in flight end.
     pub(crate) fn retire(&self) {
-        self.is_retired.store(true, Ordering::Relaxed);
+        self.phase.send_modify(|phase| *phase = Phase::Retired.max(*phase));
     }
 
     pub(crate) fn close(&self) {
-        self.retire();
-        self.is_closed.send_replace(true);
+        self.phase.send_replace(Phase::Closed);
+    }
+
+    pub(crate) async fn retired(&self) {
+        let _ = self.phase.subscribe().wait_for(|phase| *phase >= Phase::Retired).await;
     }
 
     pub(crate) async fn closed(&self) {
-        let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
+        let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Closed).await;
+    }
+
+    /// The first pause is for a caller that has just got the connection, and hasn't sent its request yet.
+    async fn drained(&self) {
+        loop {
+            sleep(DRAIN_CHECK).await;
+            if self.requests.get() == 0 {
+                return;
+            }
+        }
     }
 }
 

@@ -31,7 +31,22 @@ pub(super) struct Record {
     /// Until when the caller may have a use for a node, whenever it was written.
     pub(super) needed: Time,
     pub(super) timeout: Duration,
+    ttl: Duration,
+    /// The attempts that haven't ended. One that is stalled may still create a node, so its record stays.
+    attempts: usize,
     charge: Option<usize>,
+}
+
+/// Keeps a record while an attempt exists.
+pub(super) struct Attempt<'a> {
+    registry: &'a Registry,
+    lock: &'a Lock<'a>,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        self.registry.change(self.lock, |record| record.attempts -= 1);
+    }
 }
 
 impl Record {
@@ -63,6 +78,11 @@ impl Record {
         }
     }
 
+    /// Notes that the nodes of an expired record are gone. A record that has to stay is looked at again after its ttl.
+    pub(super) fn cleaned(&mut self, now: Time) {
+        self.needed = now.saturating_add(self.ttl);
+    }
+
     pub(super) fn has_no_node(&mut self) {
         (self.node, self.is_granted) = (None, false);
     }
@@ -74,15 +94,20 @@ impl Registry {
     }
 
     /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins now. Returns the record so far.
-    pub(super) fn begin(&self, lock: &Lock<'_>) -> Record {
+    pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (Attempt<'a>, Record) {
         let mut state = self.state();
         let record = state.records.entry(id(lock)).or_default();
-        (record.needed, record.timeout) = (Time::now().saturating_add(lock.ttl), lock.timeout);
-        record.clone()
+        record.needed = Time::now().saturating_add(lock.ttl);
+        record.timeout = lock.timeout;
+        record.ttl = lock.ttl;
+        record.attempts += 1;
+        (Attempt { registry: self, lock }, record.clone())
     }
 
     /// Ends what [`begin`](Self::begin) has begun. The record goes if nothing can be in the store.
-    pub(super) fn end(&self, lock: &Lock<'_>) {
+    pub(super) fn end(&self, attempt: Attempt<'_>) {
+        let lock = attempt.lock;
+        drop(attempt);
         self.remove_if(lock, |record| {
             if record.doubt.is_none() {
                 record.needed = Time::default();
@@ -112,7 +137,7 @@ impl Registry {
 
     pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
         let (mut state, id) = (self.state(), id(lock));
-        if state.records.get_mut(&id).is_some_and(is_over) {
+        if state.records.get_mut(&id).is_some_and(|record| is_over(record) && record.attempts == 0) {
             state.used -= state.records.remove(&id).and_then(|record| record.charge).unwrap_or_default();
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::Entry;
+use super::fencing::{Base, Stored};
 use crate::clock::Time;
 use crate::store::{Finding, LONGEST_RESULT, Lock, SavedResult, StoreError, Unsupported};
 
@@ -24,11 +25,14 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
 
     const LONGEST_RESULT: usize = LONGEST_RESULT;
 
+    /// Whether revisions may be of any size, so that fencing tokens may need a [counter](Base::last).
+    const HAS_COUNTER: bool = false;
+
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported>;
 
     fn connect(&self) -> impl Future<Output = Reply<()>> + Send;
 
-    fn ping(&self, timeout: Duration) -> impl Future<Output = Reply<()>> + Send;
+    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<()>> + Send;
 
     /// Reads the nodes of a key. For an idempotent lock, it also reads the result, and no earlier than the nodes.
     fn read(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<View>> + Send;
@@ -50,10 +54,10 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     /// Deletes a node unless it has changed or is gone. It saves the lock's result in the same step.
     fn remove(&self, lock: &Lock<'_>, node: &Node) -> impl Future<Output = Reply<bool>> + Send;
 
-    fn base(&self, timeout: Duration) -> impl Future<Output = Reply<Option<Base>>> + Send;
+    fn base(&self, timeout: Duration) -> impl Future<Output = Reply<Option<Stored>>> + Send;
 
-    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing.
-    fn set_base(&self, old: Option<Base>, value: i64, timeout: Duration) -> impl Future<Output = Reply<()>> + Send;
+    /// Replaces the base of the fencing tokens. If it isn't `old` any more, this does nothing, and returns `false`.
+    fn set_base(&self, old: Option<&Stored>, new: Base, timeout: Duration) -> impl Future<Output = Reply<bool>> + Send;
 
     /// Deletes a result, and says whether there was one.
     fn forget(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send {
@@ -119,8 +123,16 @@ pub(crate) struct View {
     /// In the order of their creation.
     pub(crate) nodes: Vec<Node>,
     pub(crate) result: Option<String>,
-    /// Set if the key has an object beside its nodes: a parent znode, or a Lease. For a Lease, this is its version.
-    pub(crate) container: Option<i64>,
+    /// Set if the key has an object beside its nodes: a parent znode, or a Lease.
+    pub(crate) container: Option<Container>,
+}
+
+/// What the next holder needs to know of a Lease.
+#[derive(Default)]
+pub(crate) struct Container {
+    pub(crate) version: String,
+    /// How often the holder has changed.
+    pub(crate) transitions: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -129,31 +141,17 @@ pub(crate) struct Node {
     pub(crate) entry: Entry,
     /// Tells nodes apart that have had the same name.
     pub(crate) created: i64,
-    /// The number of the last write. It rises over all keys.
-    pub(crate) revision: i64,
-    /// What a conditional write compares.
-    pub(crate) version: i64,
+    /// The number of the last write. It rises over all keys. `None` if the store's own is no such number.
+    pub(crate) revision: Option<i64>,
+    /// What a conditional write compares. It changes with each write.
+    pub(crate) version: String,
     pub(crate) session: i64,
     /// For how long the node has been unchanged at least, if the server tells.
     pub(crate) age: Duration,
-    /// Whether the key's container goes with this node.
+    /// Whether distlock has created the key's container, and may delete it.
     pub(crate) owns_container: bool,
-}
-
-/// What is added to a revision to make a fencing token.
-#[derive(Clone, Copy)]
-pub(crate) struct Base {
-    pub(crate) value: i64,
-    pub(crate) version: i64,
-}
-
-impl Base {
-    pub(crate) fn parse(text: &[u8], version: i64) -> Reply<Base> {
-        let value = str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok());
-        let damaged =
-            || StoreError::permanent("the stored base of the fencing tokens is no number; restore or delete it");
-        Ok(Base { value: value.ok_or_else(damaged)?, version })
-    }
+    /// Whether the node was the only one in its container.
+    pub(crate) is_alone: bool,
 }
 
 impl Node {
@@ -162,12 +160,18 @@ impl Node {
             name,
             entry,
             created,
-            revision,
-            version: revision,
+            revision: Some(revision),
+            version: revision.to_string(),
             session: 0,
             age: Duration::ZERO,
             owns_container: false,
+            is_alone: false,
         }
+    }
+
+    /// Whether writing `entry` into this node is a plain renewal.
+    pub(crate) fn is_renewed_by(&self, lock: &Lock<'_>, entry: &Entry) -> bool {
+        lock.save.is_none() && !self.entry.waits() && !entry.waits()
     }
 
     pub(super) fn is_same(&self, other: &Node) -> bool {

@@ -29,12 +29,14 @@ pub(crate) struct CoordinatedStore<S> {
     pub(super) registry: Registry,
     pub(super) observations: Observations,
     pub(super) waiters: Gauge,
+    /// Callers take turns at the counter of the fencing tokens, or they would defeat each other.
+    pub(super) counter: tokio::sync::Mutex<()>,
 }
 
 impl<S: Service> CoordinatedStore<S> {
     pub(crate) fn new(service: S) -> CoordinatedStore<S> {
-        let (registry, observations, waiters) = Default::default();
-        CoordinatedStore { service, registry, observations, waiters }
+        let (registry, observations, waiters, counter) = Default::default();
+        CoordinatedStore { service, registry, observations, waiters, counter }
     }
 
     fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
@@ -76,7 +78,13 @@ impl<S: Service> CoordinatedStore<S> {
         // An attempt that begins after this check changes the node before it relies on it.
         if self.registry.get(lock).is_some_and(|record| record.is_expired(Time::now())) {
             let removed = try_join_all(nodes.iter().map(|node| self.service.remove(lock, node))).await?;
-            self.registry.remove_if(lock, |record| !removed.contains(&false) && record.is_expired(Time::now()));
+            self.registry.remove_if(lock, |record| {
+                let is_clean = !removed.contains(&false) && record.is_expired(Time::now());
+                if is_clean {
+                    record.cleaned(Time::now());
+                }
+                is_clean
+            });
         }
         Ok(())
     }
@@ -111,7 +119,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        Box::pin(self.service.ping(lock.timeout))
+        Box::pin(async move { self.service.ping(&lock).await })
     }
 
     fn may_overtake(&self) -> bool {
@@ -127,7 +135,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        S::HAS_QUEUE.then(|| async move { self.wait_in_queue(&lock, report).await }.boxed())
+        (S::HAS_QUEUE || lock.allows_any_order).then(|| async move { self.wait_for(&lock, report).await }.boxed())
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {

@@ -130,6 +130,15 @@ impl Target {
         Ok(target)
     }
 
+    /// Whether a server may check our rights, by a login or a client certificate.
+    pub(crate) fn has_identity(&self) -> bool {
+        let [_, certificate, _] = &self.files;
+        self.login.is_some()
+            || self.credentials.0.is_some()
+            || certificate.is_some()
+            || self.certificates.client.is_some()
+    }
+
     pub(crate) fn transport(&self) -> Finding {
         let fix = format!("turn TLS on at the servers, and write `{}s://`", self.store.to_ascii_lowercase());
         Finding::of_transport(self.is_tls, self.hosts.iter().map(|host| host.name.as_str()), &fix)

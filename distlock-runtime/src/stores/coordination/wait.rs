@@ -1,4 +1,4 @@
-//! Waiting in a key's queue. A watch wakes the caller, which otherwise only keeps its node alive.
+//! Waiting for a lock. A watch wakes the caller, which otherwise only keeps its node in the queue alive. Without a queue, it has no node.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,8 +25,12 @@ const AFTER_ERROR: std::ops::Range<u64> = 50..150;
 /// The pause after a watch has broken. Without a watch, the caller polls at this interval.
 const POLL: Duration = Duration::from_millis(300);
 
+/// A caller without a node reads at least this often, because a watch on a dead connection tells nothing.
+const LONGEST_PAUSE: Duration = Duration::from_secs(20);
+
 impl<S: Service> CoordinatedStore<S> {
-    pub(super) async fn wait_in_queue(&self, lock: &Lock<'_>, report: OnWaitEvent<'_>) -> Reply<Acquired> {
+    pub(super) async fn wait_for(&self, lock: &Lock<'_>, report: OnWaitEvent<'_>) -> Reply<Acquired> {
+        let lock = &Lock { asked_before: true, ..*lock };
         let (wakeup, _counted) = (Arc::new(Notify::new()), self.waiters.count());
         let watching = async {
             loop {
@@ -41,15 +45,18 @@ impl<S: Service> CoordinatedStore<S> {
     async fn ask_until_granted(&self, lock: &Lock<'_>, wakeup: &Notify, report: OnWaitEvent<'_>) -> Reply<Acquired> {
         loop {
             let ttl = Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
-            let stay = Stay::Waiting(Entry::waiting(lock, ttl, patience(lock)));
+            let stay =
+                if S::HAS_QUEUE { Stay::Waiting(Entry::waiting(lock, ttl, patience(lock))) } else { Stay::Never };
             report(WaitEvent::Asking);
             // In a box, the request takes no memory while the waiter is idle.
             let answer = match Box::pin(self.attempt(lock, &stay)).await {
-                Ok(Outcome::Granted { contended }) => self.granted(Some(lock), contended).await,
+                // Without a queue, nobody can tell whether others wait.
+                Ok(Outcome::Granted { contended }) => self.granted(Some(lock), contended || !S::HAS_QUEUE).await,
                 Ok(Outcome::Done(result)) => Ok(Acquired::Done(result)),
                 Ok(Outcome::Refused { refusal, recheck }) => {
                     report(WaitEvent::Refused(&refusal));
-                    let _ = timeout(recheck.min(self.until_heartbeat(lock)), wakeup.notified()).await;
+                    let pause = if S::HAS_QUEUE { recheck.min(self.until_heartbeat(lock)) } else { refusal.remaining };
+                    let _ = timeout(pause.min(LONGEST_PAUSE), wakeup.notified()).await;
                     continue;
                 }
                 Err(error) => Err(error),

@@ -13,10 +13,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
-use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::http2::{self, Http2, read_into};
+use crate::stores::coordination::http2::{self, Http2, UNPROCESSED, read_into};
 use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
 use crate::stores::coordination::target::Target;
 
@@ -25,20 +24,22 @@ pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 /// A flag for compression, and the length of the message.
 const FRAME_HEADER: usize = 5;
 
+/// Each repeat goes over a new connection.
+const MOST_REPEATS: usize = 3;
+
 pub(super) struct Client {
     pub(super) target: Arc<Target>,
     /// A key that the user may read.
     probe: Range,
     link: Link<Member>,
     next_host: Arc<AtomicUsize>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
 }
 
 pub(super) struct Member {
     http: Http2,
     name: String,
     token: Mutex<Option<String>>,
-    watches: Gauge,
 }
 
 /// Why a request has no answer to decode.
@@ -61,40 +62,41 @@ impl Client {
         self.runtime.spawn(connect(attempt, self.target.clone(), self.next_host.clone(), self.probe.clone()));
     }
 
-    /// Sends a request. If its login has expired, it logs in and sends it again.
+    /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked at it.
     pub(super) async fn call<A: Message + Default>(
         &self,
         path: &str,
         request: &impl Message,
         time: Duration,
     ) -> Reply<A> {
-        let mut connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
-        if connection.client.http.is_going_away() {
-            connection.retire();
-            connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
-        }
         let body = frame(request);
-        let member = &connection.client;
-        let mut answer = connection.within(time, member.call(path, body.clone())).await?;
-        if answer.as_ref().is_err_and(Failure::needs_login) {
-            let logged_in = connection.within(time, member.log_in(&self.target)).await;
-            logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
-            answer = connection.within(time, member.call(path, body)).await?;
+        let mut repeats = 0..MOST_REPEATS;
+        loop {
+            let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+            let member = &connection.client;
+            let mut answer = connection.within(time, member.call(path, body.clone())).await?;
+            if answer.as_ref().is_err_and(Failure::needs_login) {
+                let logged_in = connection.within(time, member.log_in(&self.target)).await;
+                logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
+                answer = connection.within(time, member.call(path, body.clone())).await?;
+            }
+            let is_unprocessed = matches!(&answer, Err(Failure::Broken(why)) if why == UNPROCESSED);
+            let answer = answer.map_err(|failure| failure.explain(&member.name));
+            if answer.as_ref().is_err_and(StoreError::is_unanswered) {
+                // The member may have lost its quorum.
+                connection.retire();
+            }
+            if !is_unprocessed || repeats.next().is_none() {
+                return answer;
+            }
         }
-        let answer = answer.map_err(|failure| failure.explain(&member.name));
-        if answer.as_ref().is_err_and(StoreError::is_unanswered) {
-            // The member may have lost its quorum.
-            connection.close();
-        }
-        answer
     }
 
     /// Notifies `wakeup` of each message of some watches, the first of which says that one has begun.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
         let connection = self.connection().await.ok()?;
         let (member, body) = (&connection.client, watches.iter().flat_map(frame).collect());
-        // A proxy may allow few streams. The waiters beyond half of them poll, so that renewals always have one.
-        let _counted = (member.watches.get() < member.http.max_streams() / 2).then(|| member.watches.count())?;
+        let _counted = member.http.admit_watch()?;
         let (response, _open) =
             member.http.send(member.request("/etcdserverpb.Watch/Watch"), body, false).await.ok()?;
         let (mut stream, mut buffer) = (response.await.ok()?.into_body(), Vec::new());
@@ -114,7 +116,7 @@ impl Client {
 async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<AtomicUsize>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
     let greet = async |http, name| {
-        let member = Member { http, name, token: Mutex::default(), watches: Gauge::default() };
+        let member = Member { http, name, token: Mutex::default() };
         member.log_in(&target).await?;
         // Only a member with a quorum answers this.
         member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;
@@ -185,7 +187,15 @@ fn unframe(frames: &[u8]) -> Option<&[u8]> {
     rest.get(..usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
-pub(super) const NO_LEASE: &str = "requested lease not found";
+const NO_LEASE: &str = "requested lease not found";
+
+/// Refusals that pass. Their codes differ between versions.
+const TRANSIENT: [&str; 4] = ["too many requests", "auth store is old", "not supported for learner", NO_LEASE];
+
+/// etcd has no code of its own for this.
+pub(super) fn lacks_lease(error: &StoreError) -> bool {
+    error.to_string().contains(NO_LEASE)
+}
 
 impl Failure {
     fn needs_login(&self) -> bool {
@@ -210,9 +220,7 @@ impl Failure {
         ];
         match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
-            _ if ["too many requests", "auth store is old", NO_LEASE].iter().any(|sign| message.contains(sign)) => {
-                StoreError::transient(text)
-            }
+            _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),
             // Canceled, unknown, deadline exceeded, internal, unavailable.
             (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
             _ => StoreError::permanent(text),
@@ -229,6 +237,20 @@ impl Failure {
                 "{name} closed the connection ({why}); check whether it expects TLS, or a client certificate from another authority"
             )),
             status @ Failure::Status { .. } => status.explain(name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learner_is_no_permanent_error() {
+        // etcd 3.4 has the code 14, and 3.6 the code 9.
+        for code in [9, 14] {
+            let refusal = Failure::Status { code, message: "etcdserver: rpc not supported for learner".to_owned() };
+            assert!(refusal.explain_greeting("a member").is_transient(), "{code}");
         }
     }
 }

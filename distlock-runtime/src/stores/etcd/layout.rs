@@ -49,6 +49,10 @@ impl Layout {
         Range::of(format!("{}%results/{key}", self.prefix))
     }
 
+    pub(super) fn is_result(&self, name: &str) -> bool {
+        name.strip_prefix(&self.prefix).is_some_and(|name| name.starts_with("%results/"))
+    }
+
     pub(super) fn base(&self) -> Range {
         Range::of(format!("{}%tokens", self.prefix))
     }

@@ -2,17 +2,21 @@
 //!
 //! So an unrenewed lock ends by itself, and no lock depends on a keep-alive, which a leader without a quorum still confirms.
 //!
-//! A restart or an election starts every lease again, so one of a month might never end. Such leases are listed with the hour of their end,
-//! and revoked then. The hours are counted in etcd, each by a lease, so no wall clock can end a result early.
+//! A restart or an election starts every lease again, so one might never end. So long leases, and those of results, are listed with the
+//! hour of their end, and revoked then. The hours are counted in etcd, each by a lease, so no wall clock can end a result early.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::client::{Client, NO_LEASE, TXN};
+use futures_util::future::try_join;
+use tokio::sync::watch;
+
+use super::client::{Client, TXN, lacks_lease};
 use super::layout::Layout;
 use super::messages::{Granted, LeaseRequest, Op, Txn, TxnAnswer};
 use crate::clock::Time;
+use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 
 const HOUR: i64 = 3_600;
@@ -20,82 +24,146 @@ const HOUR: i64 = 3_600;
 /// A lease with more keys stalls etcd when it ends.
 const MOST_KEYS: u32 = 1_000;
 
-/// By their length in seconds.
-#[derive(Default)]
-pub(super) struct Leases(Mutex<HashMap<i64, Lease>>);
+/// At each put of a user other than root, a current etcd checks the right to every key of the lease.
+const MOST_CHECKED_KEYS: u32 = 50;
 
-struct Lease {
-    id: i64,
-    /// It lasts at least until then.
-    end: Time,
+/// Further callers don't wait for a grant that takes longer than this. Its connection may be dead.
+const SLOW_GRANT: Duration = Duration::from_secs(2);
+
+pub(super) struct Leases {
+    client: Arc<Client>,
+    /// By their length in seconds, and whether they are listed.
+    latest: Mutex<HashMap<(i64, bool), Shared>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Lease {
+    pub(super) id: i64,
+    /// The hour under which it has to be listed.
+    pub(super) last_hour: Option<i64>,
+}
+
+struct Shared {
+    grant: Grant,
+    asked: Time,
     keys: u32,
 }
 
+/// The store's thread asks for a lease, so a stalled caller delays no other.
+#[derive(Clone)]
+pub(super) struct Grant(watch::Receiver<Option<Reply<Lease>>>);
+
 impl Leases {
-    /// Returns a lease that lasts for at least `ttl` from now.
-    pub(super) async fn lasting(&self, ttl: Duration, client: &Client, layout: &Layout, time: Duration) -> Reply<i64> {
-        let (seconds, now) = (seconds(ttl), Time::now());
-        let is_usable = |lease: &&mut Lease| lease.keys < MOST_KEYS && lease.end >= now.saturating_add(ttl);
-        if let Some(lease) = self.by_length().get_mut(&seconds).filter(is_usable) {
-            lease.keys += 1;
-            return Ok(lease.id);
+    pub(super) fn new(client: Arc<Client>) -> Leases {
+        Leases { client, latest: Mutex::default() }
+    }
+
+    /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
+    pub(super) fn reserve(&self, ttl: Duration, is_result: bool, layout: &Layout, time: Duration) -> Grant {
+        let now = Time::now();
+        let class = (seconds(ttl), is_result || seconds(ttl) > HOUR);
+        let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
+        let most_keys = if self.client.target.has_identity() { MOST_CHECKED_KEYS } else { MOST_KEYS };
+        let is_usable = |shared: &&mut Shared| {
+            let age = now.saturating_since(shared.asked);
+            let works = shared.grant.0.borrow().as_ref().map_or(age < SLOW_GRANT, Result::is_ok);
+            works && shared.keys < most_keys && age + ttl <= length(class.0)
+        };
+        let mut latest = self.latest();
+        if let Some(shared) = latest.get_mut(&class).filter(is_usable) {
+            shared.keys += 1;
+            return shared.grant.clone();
         }
-        let Granted { id, seconds: granted } = grant(client, seconds, time).await?;
-        if seconds > HOUR {
-            let end = read_hour(client, layout, time).await?.0 + seconds / HOUR + 2;
-            let listed = Txn::of(vec![Op::put(layout.long_lease(end, id), String::new(), id)]);
-            client.call::<TxnAnswer>(TXN, &listed, time).await?;
-        }
-        let mut leases = self.by_length();
-        leases.retain(|_, lease| lease.end > now);
-        leases.insert(
-            seconds,
-            Lease { id, end: now.saturating_add(Duration::from_secs(granted.unsigned_abs())), keys: 1 },
-        );
-        Ok(id)
+        let grant = self.ask(class, layout.clone(), time.max(SLOW_GRANT));
+        latest.retain(|(seconds, _), shared| now.saturating_since(shared.asked) < length(*seconds));
+        // The listing is a key of the lease, too.
+        latest.insert(class, Shared { grant: grant.clone(), asked: now, keys: 1 + u32::from(class.1) });
+        grant
+    }
+
+    fn ask(&self, (seconds, is_listed): (i64, bool), layout: Layout, time: Duration) -> Grant {
+        let (sender, receiver) = watch::channel(None);
+        let client = self.client.clone();
+        self.client.runtime.spawn(async move {
+            let hour = async { if is_listed { read_hour(&client, &layout, time).await.map(Some) } else { Ok(None) } };
+            let lease = try_join(grant(&client, seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
+                id,
+                last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
+            });
+            sender.send_replace(Some(lease));
+        });
+        Grant(receiver)
     }
 
     /// Somebody has revoked a lease.
     pub(super) fn forget(&self) {
-        self.by_length().clear();
+        self.latest().clear();
     }
 
-    fn by_length(&self) -> MutexGuard<'_, HashMap<i64, Lease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn latest(&self) -> MutexGuard<'_, HashMap<(i64, bool), Shared>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The length of a lease for a ttl. The rest is the time for which it can be shared.
+impl Grant {
+    pub(super) async fn lease(mut self) -> Reply<Lease> {
+        match self.0.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some(Ok(lease))) => Ok(*lease),
+            Ok(Some(Err(error))) => Err(error.copy().nothing_done()),
+            _ => Err(StoreError::transient("the store's thread has ended")),
+        }
+    }
+}
+
+/// The length of a lease for a ttl. The rest is the time for which it can be shared. Up to half of that is rounded away, so that similar
+/// times have the same length.
 fn seconds(ttl: Duration) -> i64 {
     let shared = (ttl / 10).min(Duration::from_secs(10)).max(ttl / 100).max(Duration::from_millis(500));
-    i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000)).unwrap_or(i64::MAX)
+    let step = 1 << (shared.as_secs() / 2).max(1).ilog2();
+    i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step).unwrap_or(i64::MAX)
 }
 
 async fn grant(client: &Client, seconds: i64, time: Duration) -> Reply<Granted> {
     client.call("/etcdserverpb.Lease/LeaseGrant", &LeaseRequest { number: seconds }, time).await
 }
 
-/// Returns the number of the hour, and whether it is still running.
-async fn read_hour(client: &Client, layout: &Layout, time: Duration) -> Reply<(i64, bool)> {
-    let read = Txn::of(vec![layout.hours().get(), layout.hour().get()]);
-    let mut answer: TxnAnswer = client.call(TXN, &read, time).await?;
-    Ok((answer.take_range(0).first().map_or(0, |hours| hours.version), !answer.take_range(1).is_empty()))
+pub(super) struct Hour {
+    number: i64,
+    /// That of the key whose lease measures the hour, or 0 if the hour is over.
+    revision: i64,
+    first_seen: Time,
 }
 
-/// Begins the next hour if the last one is over, and revokes the leases that are overdue.
-pub(super) async fn revoke_overdue(client: &Client, layout: &Layout, time: Duration) -> Reply<()> {
-    let (mut hour, is_running) = read_hour(client, layout, time).await?;
-    if !is_running {
+async fn read_hour(client: &Client, layout: &Layout, time: Duration) -> Reply<Hour> {
+    let read = Txn::of(vec![layout.hours().get(), layout.hour().get()]);
+    let mut answer: TxnAnswer = client.call(TXN, &read, time).await?;
+    let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
+    let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
+    Ok(Hour { number, revision, first_seen: Time::now() })
+}
+
+/// Begins the next hour if the last one is over, and revokes the leases that are overdue. Restarts prolong the lease of an hour, too. So an
+/// hour is also over once this process has `seen` it for that long.
+pub(super) async fn revoke_overdue(
+    client: &Client,
+    layout: &Layout,
+    seen: &mut Option<Hour>,
+    time: Duration,
+) -> Reply<()> {
+    let found = read_hour(client, layout, time).await?;
+    seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
+    let Hour { number: mut hour, revision, first_seen } = *seen.get_or_insert(found);
+    if revision == 0 || Time::now().saturating_since(first_seen).as_secs() >= HOUR.unsigned_abs() {
         let lease = grant(client, HOUR, time).await?.id;
         let success =
             vec![Op::put(layout.hour().key, String::new(), lease), Op::put(layout.hours().key, String::new(), 0)];
-        let next = Txn { compare: vec![layout.hour().has_revision(0)], success, failure: Vec::new() };
+        let next = Txn { compare: vec![layout.hour().has_revision(revision)], success, failure: Vec::new() };
         hour += i64::from(client.call::<TxnAnswer>(TXN, &next, time).await?.succeeded);
     }
     let mut overdue: TxnAnswer = client.call(TXN, &Txn::of(vec![layout.long_leases_until(hour).get()]), time).await?;
     for listed in overdue.take_range(0) {
         match client.call("/etcdserverpb.Lease/LeaseRevoke", &LeaseRequest { number: listed.lease }, time).await {
-            Err(error) if error.to_string().contains(NO_LEASE) => {}
+            Err(error) if lacks_lease(&error) => {}
             revoked => revoked?,
         }
     }
@@ -108,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_lease_outlasts_its_ttl_by_a_little() {
-        for (millis, expected) in [(100, 1), (800, 2), (30_000, 33), (600_000, 610), (86_400_000, 87_264)] {
+        for (millis, expected) in [(100, 1), (800, 2), (30_000, 33), (600_000, 608), (86_400_000, 87_040)] {
             assert_eq!(seconds(Duration::from_millis(millis)), expected);
         }
     }

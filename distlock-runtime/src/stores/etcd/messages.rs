@@ -129,8 +129,6 @@ pub(super) struct LeaseRequest {
 pub(super) struct Granted {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
-    #[prost(int64, tag = "3")]
-    pub(super) seconds: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]

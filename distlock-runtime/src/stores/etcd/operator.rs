@@ -52,12 +52,13 @@ pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -
     judged.into_iter().chain([client.target.transport()]).collect()
 }
 
+/// After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
 fn version(Status { version }: Status) -> Finding {
-    let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-    if numbers.as_slice() < [3, 4].as_slice() {
-        return Finding::warning("version", format!("etcd {version}"), "upgrade to 3.4 or later");
+    let is_lossy = ["3.5.0", "3.5.1", "3.5.2"].contains(&version.as_str());
+    if is_lossy {
+        return Finding::error("version", format!("etcd {version}"), "upgrade to 3.5.3 or later");
     }
-    Finding::ok("version", format!("etcd {version}"))
+    Finding::of_version("etcd", &version, "3.4.20")
 }
 
 /// etcd doesn't tell its flags. But without compaction, its first revision can still be read.

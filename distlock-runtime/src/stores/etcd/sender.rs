@@ -1,5 +1,7 @@
 //! Sends the requests of all callers in shared transactions. A lone request never waits for company.
 
+use std::collections::BTreeMap;
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,11 +12,10 @@ use futures_util::future::{Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
 
 use super::batches::{Queue, Queued, Scope};
-use super::client::{Client, NO_LEASE, TXN};
-use super::layout::Layout;
-use super::leases::Leases;
+use super::client::{Client, TXN, lacks_lease};
 use super::messages::{Op, Txn, TxnAnswer};
 use crate::clock::Time;
 use crate::store::StoreError;
@@ -23,20 +24,30 @@ use crate::stores::coordination::Reply;
 /// One transaction is prepared while the other waits for the disks.
 const IN_FLIGHT: usize = 2;
 
+/// After this time, the next transaction doesn't wait for those in flight any more.
+const HEAD_START: Duration = Duration::from_millis(100);
+
 /// A caller may give up sooner, but a transaction without an answer puts all its callers in doubt.
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Sender {
-    pub(super) client: Client,
-    pub(super) layout: Layout,
-    leases: Leases,
+    client: Arc<Client>,
     /// When a transaction last ended without an answer, in nanoseconds.
     last_unanswered: AtomicU64,
 }
 
+/// Renewals have a queue of their own, so that they wait for no other request. Each compares the revision of its node, so they may also
+/// overtake each other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Renewal,
+    Other,
+}
+
 pub(super) struct Request {
-    /// In place of a lease, each put has the milliseconds for which its key must last.
     operations: Vec<Op>,
+    /// The keys that list the leases of these operations, each with its lease. A transaction may write a key only once.
+    listings: Vec<(String, i64)>,
     timeout: Duration,
     answer: oneshot::Sender<Reply<TxnAnswer>>,
 }
@@ -45,17 +56,20 @@ impl Request {
     pub(super) fn new(
         scope: Scope,
         operations: Vec<Op>,
+        listings: Vec<(String, i64)>,
         timeout: Duration,
     ) -> (Queued<Request>, oneshot::Receiver<Reply<TxnAnswer>>) {
         let (answer, answered) = oneshot::channel();
-        let (count, bytes) = (operations.len(), operations.iter().map(Message::encoded_len).sum());
-        (Queued { scope, operation_count: count, bytes, request: Request { operations, timeout, answer } }, answered)
+        let operation_count = operations.len() + listings.len();
+        let bytes = operations.iter().map(Message::encoded_len).sum();
+        let request = Request { operations, listings, timeout, answer };
+        (Queued { scope, operation_count, bytes, request }, answered)
     }
 }
 
 impl Sender {
-    pub(super) fn new(client: Client, layout: Layout) -> Sender {
-        Sender { client, layout, leases: Leases::default(), last_unanswered: AtomicU64::new(0) }
+    pub(super) fn new(client: Arc<Client>) -> Sender {
+        Sender { client, last_unanswered: AtomicU64::new(0) }
     }
 
     pub(super) fn has_answered_all(&self, since: Time) -> bool {
@@ -63,18 +77,27 @@ impl Sender {
     }
 
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
-    pub(super) async fn run(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
+    pub(super) async fn run(self: Arc<Self>, kind: Kind, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
         let (mut queue, mut flights, mut scopes) = (Queue::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
+        let mut overdue = Instant::now();
         for number in 0.. {
             std::iter::from_fn(|| requests.try_recv().ok()).for_each(|request| queue.push(request));
-            let in_flight = scopes.iter().map(|(_, scope)| *scope);
-            let batch = if flights.len() < IN_FLIGHT { queue.next_batch(in_flight) } else { Vec::new() };
+            let in_flight = scopes.iter().map(|(_, scope)| *scope).filter(|_| kind != Kind::Renewal);
+            let has_room = flights.len() < IN_FLIGHT || Instant::now() >= overdue;
+            let batch = if has_room { queue.next_batch(in_flight) } else { Vec::new() };
             if !batch.is_empty() {
+                overdue = Instant::now() + HEAD_START;
                 scopes.extend(batch.iter().map(|queued| (number, queued.scope)));
-                flights.push(self.fly(number, batch.into_iter().map(|queued| queued.request).collect()));
+                flights.push(self.send_batch(number, batch.into_iter().map(|queued| queued.request).collect()));
                 continue;
             }
-            let landed = async { if flights.is_empty() { std::future::pending().await } else { flights.next().await } };
+            let landed = async {
+                match (flights.is_empty(), has_room) {
+                    (true, _) => pending().await,
+                    (false, true) => flights.next().await,
+                    (false, false) => timeout_at(overdue, flights.next()).await.ok().flatten(),
+                }
+            };
             match select(pin!(landed), pin!(requests.recv())).await {
                 Either::Left((landed, _)) => scopes.retain(|(flight, _)| Some(*flight) != landed),
                 Either::Right((Some(request), _)) => queue.push(request),
@@ -83,7 +106,7 @@ impl Sender {
         }
     }
 
-    async fn fly(&self, number: u64, mut batch: Vec<Request>) -> u64 {
+    async fn send_batch(&self, number: u64, mut batch: Vec<Request>) -> u64 {
         let connected = if batch.iter().all(|request| request.answer.is_closed()) {
             Ok(())
         } else {
@@ -97,8 +120,8 @@ impl Sender {
         };
         match answer {
             // One request that etcd refuses fails them all.
-            Err(error) if !error.is_transient() && batch.len() > 1 => {
-                join_all(batch.into_iter().map(|request| Box::pin(self.fly_alone(request)))).await;
+            Err(error) if (!error.is_transient() || lacks_lease(&error)) && batch.len() > 1 => {
+                join_all(batch.into_iter().map(|request| Box::pin(self.send_alone(request)))).await;
             }
             Err(error) => batch.into_iter().for_each(|request| drop(request.answer.send(Err(error.copy())))),
             Ok(TxnAnswer { header, succeeded, answers }) => {
@@ -112,30 +135,16 @@ impl Sender {
         number
     }
 
-    async fn fly_alone(&self, request: Request) {
+    async fn send_alone(&self, request: Request) {
         let answer = self.send(std::slice::from_ref(&request)).await;
         drop(request.answer.send(answer));
     }
 
     async fn send(&self, batch: &[Request]) -> Reply<TxnAnswer> {
-        match self.send_once(batch).await {
-            Err(error) if error.to_string().contains(NO_LEASE) => {
-                self.leases.forget();
-                self.send_once(batch).await
-            }
-            answer => answer,
-        }
-    }
-
-    async fn send_once(&self, batch: &[Request]) -> Reply<TxnAnswer> {
         let time = batch.iter().map(|request| request.timeout).fold(SHORTEST_TIMEOUT, Duration::max);
+        let listings: BTreeMap<_, _> = batch.iter().flat_map(|request| request.listings.iter().cloned()).collect();
         let mut txn = Txn::of(batch.iter().flat_map(|request| request.operations.iter().cloned()).collect());
-        let puts: Vec<_> = txn.success.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0).collect();
-        for put in puts {
-            let lease =
-                self.leases.lasting(Duration::from_millis(put.lease.unsigned_abs()), &self.client, &self.layout, time);
-            put.lease = lease.await.map_err(StoreError::nothing_done)?;
-        }
+        txn.success.extend(listings.into_iter().map(|(key, lease)| Op::put(key, String::new(), lease)));
         let answer: Reply<TxnAnswer> = self.client.call(TXN, &txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.last_unanswered.store(Time::now().as_nanos(), Ordering::Release);

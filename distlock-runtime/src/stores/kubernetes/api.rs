@@ -6,21 +6,32 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use http::request::Builder;
 use http::{Method, StatusCode};
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use super::Cluster;
+use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::http2::{self, Http2, Response, UNPROCESSED};
+use crate::stores::coordination::http2::{self, Http2, Response, UNPROCESSED, read_into};
 use crate::stores::coordination::link::{Attempt, Connection, IoThread, Link, Task};
 use crate::stores::coordination::target::Target;
 
 /// The kubelet replaces a token long before it expires.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
+
+/// With less time left, a request isn't repeated.
+const SHORTEST_REPEAT: Duration = Duration::from_millis(100);
+
+pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`, `patch` and `delete` on the Lease of each key; fencing \
+                               tokens need the Lease `distlock-tokens`, too";
+
+const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
 
 pub(super) struct Api {
     pub(super) target: Arc<Target>,
@@ -28,6 +39,7 @@ pub(super) struct Api {
     token_file: Option<PathBuf>,
     token: Mutex<Option<(String, Time)>>,
     link: Link<Http2>,
+    throttle: Throttle,
     next_host: Arc<AtomicUsize>,
     thread: IoThread,
 }
@@ -38,10 +50,36 @@ pub(super) struct Found {
     pub(super) date: Option<SystemTime>,
 }
 
+pub(super) struct Call {
+    method: Method,
+    body: Bytes,
+    time: Duration,
+    pub(super) is_renewal: bool,
+}
+
+impl Call {
+    pub(super) fn get(time: Duration) -> Call {
+        Call { method: Method::GET, body: Bytes::new(), time, is_renewal: false }
+    }
+
+    pub(super) fn with_body(method: Method, body: &Value, time: Duration) -> Call {
+        Call { method, body: body.to_string().into(), ..Call::get(time) }
+    }
+}
+
 impl Api {
     pub(super) fn new(Cluster { target, namespace, token_file }: Cluster) -> Result<Api, LockError> {
-        let (thread, (token, next_host)) = (IoThread::start("distlock-kubernetes")?, Default::default());
-        Ok(Api { target: Arc::new(target), namespace, token_file, token, link: Link::new(), next_host, thread })
+        let (thread, (token, next_host, throttle)) = (IoThread::start("distlock-kubernetes")?, Default::default());
+        Ok(Api {
+            target: Arc::new(target),
+            namespace,
+            token_file,
+            token,
+            link: Link::new(),
+            throttle,
+            next_host,
+            thread,
+        })
     }
 
     pub(super) async fn connect(&self) -> Reply<()> {
@@ -49,29 +87,45 @@ impl Api {
     }
 
     /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is missing, exists already or has changed.
-    pub(super) async fn call(
-        &self,
-        method: Method,
-        rest: &str,
-        body: Option<Value>,
-        time: Duration,
-    ) -> Reply<Option<Found>> {
-        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace);
-        self.call_path(method, &path, body, time).await
+    pub(super) async fn call(&self, rest: &str, call: Call) -> Reply<Option<Found>> {
+        self.call_path(&self.path(rest), call).await
     }
 
     pub(super) async fn version(&self, time: Duration) -> Reply<String> {
-        let found = self.call_path(Method::GET, "/version", None, time).await?;
+        let found = self.call_path("/version", Call::get(time)).await?;
         let version = found.and_then(|found| Some(found.object.get("gitVersion")?.as_str()?.to_owned()));
         version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.target)))
     }
 
-    async fn call_path(&self, method: Method, path: &str, body: Option<Value>, time: Duration) -> Reply<Option<Found>> {
-        let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
-        let mut response = self.send(&method, path, body.clone(), time).await?;
+    /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the server's status when it ends, if there is one.
+    pub(super) async fn watch(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
+        sleep(self.throttle.pause()).await;
+        let connection = self.link.get(|attempt| self.begin(attempt)).await.ok()?;
+        let _counted = connection.client.admit_watch()?;
+        // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.
+        let path = self.path(&format!("?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"));
+        let request = self.request(&connection.client, &Method::GET, &path, time).await.ok()?;
+        let (response, _open) = connection.client.send(request, Bytes::new(), true).await.ok()?;
+        let (head, mut events) = response.await.ok()?.into_parts();
+        self.throttle.note(head.status, &head.headers);
+        while head.status.is_success() {
+            wakeup.notify_one();
+            if !read_into(&mut events, &mut Vec::new()).await.ok()? {
+                break;
+            }
+        }
+        Some(head.status)
+    }
+
+    fn path(&self, rest: &str) -> String {
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace)
+    }
+
+    pub(super) async fn call_path(&self, path: &str, call: Call) -> Reply<Option<Found>> {
+        let mut response = self.send(path, &call).await?;
         if response.status == StatusCode::UNAUTHORIZED {
             *self.cached_token() = None;
-            response = self.send(&method, path, body, time).await?;
+            response = self.send(path, &call).await?;
         }
         let object: Option<Value> = serde_json::from_slice(&response.body).ok();
         let detail = |path| object.as_ref().and_then(|status| status.pointer(path)?.as_str());
@@ -86,26 +140,57 @@ impl Api {
         }
     }
 
-    async fn send(&self, method: &Method, path: &str, body: Bytes, time: Duration) -> Reply<Response> {
-        let begin = Time::now();
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+    /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is time.
+    async fn send(&self, path: &str, call: &Call) -> Reply<Response> {
+        let deadline = Time::now().saturating_add(call.time);
+        let mut time = call.time;
         loop {
+            time -= self.keep_to_retry_after(call.is_renewal, time).await?;
             let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
-            let mut request = connection.client.request(method.clone(), path).header("content-type", kind);
-            if let Some(token) = self.token(time).await? {
-                request = request.header("authorization", format!("Bearer {token}"));
-            }
-            let response = connection.within(time, connection.client.call(request, body.clone())).await?;
+            let request = self.request(&connection.client, &call.method, path, time).await?;
+            let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
             // The server ends a connection after a 401. After an error of its own, another server may do better.
             let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
             if !response.as_ref().is_ok_and(|response| is_usable(response.status)) {
                 connection.retire();
             }
-            if !response.as_ref().is_err_and(|why| why == UNPROCESSED) || Time::now().saturating_since(begin) >= time {
+            let may_repeat = match &response {
+                Ok(response) => {
+                    self.throttle.note(response.status, &response.headers);
+                    response.status == StatusCode::TOO_MANY_REQUESTS
+                }
+                Err(why) => why == UNPROCESSED,
+            };
+            time = deadline.saturating_since(Time::now());
+            if !may_repeat || time < SHORTEST_REPEAT {
                 let broke = |why| format!("the connection to {} broke ({why})", connection.name);
                 return response.map_err(|why| StoreError::interrupted(broke(why)));
             }
         }
+    }
+
+    /// Pauses, and returns for how long. A renewal can't be put off beyond its lease, so it pauses for at most half of its `time`.
+    async fn keep_to_retry_after(&self, is_renewal: bool, time: Duration) -> Reply<Duration> {
+        let asked = self.throttle.pause();
+        if asked > time / 2 && !is_renewal {
+            let seconds = asked.as_secs() + 1;
+            let text = format!("{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}", self.target);
+            return Err(StoreError::transient(text));
+        }
+        let pause = asked.min(time / 2);
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        Ok(pause)
+    }
+
+    async fn request(&self, http: &Http2, method: &Method, path: &str, time: Duration) -> Reply<Builder> {
+        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let request = http.request(method.clone(), path).header("content-type", kind);
+        Ok(match self.token(time).await? {
+            Some(token) => request.header("authorization", format!("Bearer {token}")),
+            None => request,
+        })
     }
 
     /// One request refreshes an old token. If that fails or takes long, the old one is used: only a 401 says that it has expired.
@@ -163,10 +248,11 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
         403 if message.contains("system:anonymous") => {
             StoreError::permanent(format!("{text}; no token was sent, so check `token_file`"))
         }
-        403 if message.contains("cannot") => {
-            StoreError::permanent(format!("{text}; a Role must grant get, list, create, patch and delete on `leases`"))
+        403 if message.contains("cannot list") => {
+            StoreError::permanent(format!("{text}; a Role must grant `list` on `leases` for this"))
         }
-        429 => StoreError::transient(text),
+        403 if message.contains("cannot") => StoreError::permanent(format!("{text}; {ROLE}")),
+        429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),
     }

@@ -8,13 +8,16 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::store::StoreError;
-use crate::stores::coordination::{Entry, Node, Reply, State, View};
+use crate::stores::coordination::{Container, Entry, Node, Reply, State, View};
 
 /// Marks the Leases that distlock has created. It deletes no others.
 pub(super) const LABEL: &str = "app.kubernetes.io/managed-by";
 
 /// The server's times have whole seconds, and the clocks of several servers may differ.
 const CLOCK_MARGIN: Duration = Duration::from_secs(5);
+
+/// For a holder that states no duration. client-go takes such a Lease at once.
+const UNSTATED_DURATION: Duration = Duration::from_secs(10);
 
 /// A key that Kubernetes accepts is the Lease's name, so that other clients find it.
 pub(super) fn name(key: &str) -> String {
@@ -36,62 +39,85 @@ pub(super) fn is_name(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_label)
 }
 
-/// The fields of a held Lease. With a `version`, it is a patch that applies only to that one.
-pub(super) fn held(key: &str, entry: &Entry, version: Option<i64>, is_new_holder: bool) -> Value {
-    // client-go compares these times to the second, and can miss a renewal. No decision of distlock depends on them.
-    let (now, seconds) =
-        (humantime::format_rfc3339_micros(SystemTime::now()).to_string(), entry.ttl.as_millis().div_ceil(1_000) + 1);
-    let mut spec = json!({ "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now });
-    if let Some(spec) = spec.as_object_mut().filter(|_| is_new_holder) {
-        spec.insert("acquireTime".to_owned(), now.into());
-    }
-    let annotations = json!({ "distlock/key": key, "distlock/entry": entry.encode() });
-    let metadata = match version {
-        Some(version) => json!({ "resourceVersion": version.to_string(), "annotations": annotations }),
-        None => json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations }),
-    };
-    json!({ "metadata": metadata, "spec": spec })
+/// A new Lease for a holder.
+pub(super) fn created(key: &str, entry: &Entry) -> Value {
+    let metadata =
+        json!({ "name": name(key), "labels": { LABEL: "distlock" }, "annotations": annotations(key, entry) });
+    json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
+}
+
+/// A patch for one `version` of a Lease. A new holder sets the number of `transitions`.
+pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<u64>) -> Value {
+    let metadata = json!({ "resourceVersion": version, "annotations": annotations(key, entry) });
+    json!({ "metadata": metadata, "spec": spec(entry, transitions) })
 }
 
 /// A patch that frees a Lease as client-go does.
-pub(super) fn freed(version: i64) -> Value {
-    let metadata = json!({ "resourceVersion": version.to_string(), "annotations": { "distlock/key": null, "distlock/entry": null } });
+pub(super) fn freed(version: &str) -> Value {
+    let metadata =
+        json!({ "resourceVersion": version, "annotations": { "distlock/key": null, "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
+}
+
+fn annotations(key: &str, entry: &Entry) -> Value {
+    json!({ "distlock/key": key, "distlock/entry": entry.encode() })
+}
+
+fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
+    let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+    // client-go compares the times to the second, and can miss a renewal.
+    let seconds = entry.ttl.as_millis().div_ceil(1_000) + 1;
+    let mut spec = json!({ "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now });
+    if let (Some(spec), Some(transitions)) = (spec.as_object_mut(), transitions) {
+        spec.insert("acquireTime".to_owned(), now.into());
+        // The field has 32 bits, with a sign.
+        spec.insert("leaseTransitions".to_owned(), (transitions % (1 << 31)).into());
+    }
+    spec
 }
 
 fn identity(entry: &Entry) -> String {
     format!("{}_{}", entry.owner, entry.stored_token())
 }
 
-pub(super) fn version(lease: &Value) -> Reply<i64> {
-    let version = lease.pointer("/metadata/resourceVersion").and_then(|version| version.as_str()?.parse().ok());
-    version
-        .ok_or_else(|| StoreError::unanswered("Kubernetes answered with a Lease whose `resourceVersion` is no number"))
+/// Kubernetes doesn't promise that this is a number of 64 bits.
+pub(super) fn version(lease: &Value) -> Reply<String> {
+    let version = lease.pointer("/metadata/resourceVersion").and_then(Value::as_str).filter(|text| !text.is_empty());
+    let missing = || StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`");
+    version.map(str::to_owned).ok_or_else(missing)
 }
 
 /// `date` is the server's time of the answer.
 pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
-    let (version, text) = (version(lease)?, |path| lease.pointer(path).and_then(Value::as_str).unwrap_or_default());
+    let text = |path| lease.pointer(path).and_then(Value::as_str).unwrap_or_default();
+    let number = |path| lease.pointer(path).and_then(Value::as_u64);
+    let version = version(lease)?;
+    let transitions = number("/spec/leaseTransitions").unwrap_or(0);
+    let container = Some(Container { version: version.clone(), transitions });
     let holder = text("/spec/holderIdentity");
     if holder.is_empty() {
-        return Ok(View { container: Some(version), ..View::default() });
+        return Ok(View { container, ..View::default() });
     }
     // Another client that takes the Lease over leaves our annotation.
     let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
         .filter(|entry| identity(entry) == holder);
-    let entry = ours.unwrap_or_else(|| match lease.pointer("/spec/leaseDurationSeconds").and_then(Value::as_u64) {
-        Some(seconds) => {
-            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
-            Entry { state: State::Holds, ttl: Duration::from_secs(seconds), since, written, ..Entry::foreign(holder) }
-        }
-        None => Entry::foreign(holder),
+    let entry = ours.unwrap_or_else(|| {
+        let ttl = number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
+        let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
+        Entry { state: State::Holds, ttl, since, written, ..Entry::foreign(holder) }
     });
     let mut uid = DefaultHasher::new();
     text("/metadata/uid").hash(&mut uid);
-    let node = Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), version);
-    let owns_container = text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock";
-    let node = Node { age: age(lease, date).unwrap_or_default(), owns_container, ..node };
-    Ok(View { nodes: vec![node], result: None, container: Some(version) })
+    // A Lease with a finalizer survives its deletion, and would keep its holder.
+    let has_finalizer = lease.pointer("/metadata/finalizers/0").is_some();
+    let node = Node {
+        revision: version.parse().ok(),
+        version,
+        age: date.and_then(|date| age(lease, date.min(SystemTime::now()))).unwrap_or_default(),
+        owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_finalizer,
+        ..Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), 0)
+    };
+    Ok(View { nodes: vec![node], result: None, container })
 }
 
 fn millis(time: &str) -> Option<u64> {
@@ -105,13 +131,14 @@ pub(super) fn key(lease: &Value) -> Option<&str> {
     [text("/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
 }
 
-/// Nothing expires in Kubernetes, and a new process has observed nothing. The server notes the time of each write, unlike `renewTime`,
-/// which is by the holder's clock.
-fn age(lease: &Value, date: Option<SystemTime>) -> Option<Duration> {
-    let writes = lease.pointer("/metadata/managedFields")?.as_array()?.iter();
-    let times: Option<Vec<_>> =
-        writes.map(|write| humantime::parse_rfc3339(write.get("time")?.as_str()?).ok()).collect();
-    date?.duration_since(times?.into_iter().max()?).ok()?.checked_sub(CLOCK_MARGIN)
+/// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks, and trusts none alone. It counts from the
+/// later of two times: the server's note of the last write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is
+/// the earlier of our time and that of the answer, which a proxy may have replaced.
+fn age(lease: &Value, now: SystemTime) -> Option<Duration> {
+    let writes = lease.pointer("/metadata/managedFields")?.as_array().filter(|writes| !writes.is_empty())?;
+    let times = writes.iter().map(|write| write.get("time")).chain([lease.pointer("/spec/renewTime")]);
+    let times: Option<Vec<_>> = times.map(|time| humantime::parse_rfc3339(time?.as_str()?).ok()).collect();
+    now.duration_since(times?.into_iter().max()?).ok()?.checked_sub(CLOCK_MARGIN)
 }
 
 #[cfg(test)]
@@ -130,16 +157,44 @@ mod tests {
         assert_eq!(name("A"), "distlock-559aead08264d5795d3909718cdd05abd49572e84fe55590eef31a88a08fdffd");
     }
 
+    fn lease() -> Value {
+        held("k", &Entry::holding(&Lock::new("k", "t", Duration::from_millis(1_500))), "7", Some(0))
+    }
+
+    fn node(lease: &Value, date: Option<SystemTime>) -> Node {
+        view(lease, date).unwrap().nodes.remove(0)
+    }
+
     #[test]
-    fn another_holder_has_its_own_duration_and_the_servers_age() {
-        let mut lease = held("k", &Entry::holding(&Lock::new("k", "t", Duration::from_millis(1_500))), Some(7), true);
-        let entry = |lease: &Value| view(lease, None).unwrap().nodes[0].entry.clone();
-        assert_eq!((entry(&lease).token, entry(&lease).ttl), ("t".to_owned(), Duration::from_millis(1_500)));
+    fn another_holder_has_its_own_duration() {
+        let mut lease = lease();
+        let entry = |lease: &Value| (node(lease, None).entry.token, node(lease, None).entry.ttl);
+        assert_eq!(entry(&lease), ("t".to_owned(), Duration::from_millis(1_500)));
         lease["spec"]["holderIdentity"] = "scheduler".into();
-        assert_eq!((entry(&lease).token, entry(&lease).ttl), (String::new(), Duration::from_secs(3)));
-        lease["metadata"]["managedFields"] =
-            json!([{ "time": "1970-01-01T00:00:10Z" }, { "time": "1970-01-01T00:00:01Z" }]);
-        let at = |seconds| age(&lease, Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)));
-        assert_eq!([at(9), at(14), at(17)], [None, None, Some(Duration::from_secs(2))]);
+        assert_eq!(entry(&lease), (String::new(), Duration::from_secs(3)));
+    }
+
+    #[test]
+    fn one_clock_alone_ages_no_lease() {
+        let now = SystemTime::now();
+        let ago = |seconds| humantime::format_rfc3339(now - Duration::from_secs(seconds)).to_string();
+        for (written, renewed, date_ahead, expected) in [(60, 60, 0, 55), (60, 1, 0, 0), (1, 60, 0, 0), (1, 1, 600, 0)]
+        {
+            let mut lease = lease();
+            lease["metadata"]["managedFields"] = json!([{ "time": ago(written) }, { "time": ago(900) }]);
+            lease["spec"]["renewTime"] = ago(renewed).into();
+            let age = node(&lease, Some(now + Duration::from_secs(date_ahead))).age;
+            assert_eq!(age.as_secs(), expected, "{written} {renewed} {date_ahead}");
+        }
+    }
+
+    #[test]
+    fn a_version_is_text() {
+        for version in ["340282366920938463463374607431768211455", "opaque"] {
+            let mut lease = lease();
+            lease["metadata"]["resourceVersion"] = version.into();
+            let node = node(&lease, None);
+            assert_eq!((node.version.as_str(), node.revision), (version, None));
+        }
     }
 }

@@ -1,32 +1,46 @@
 //! Nodes as requests for Leases.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::Method;
+use http::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::api::{Api, Found};
-use super::lease;
+use super::api::{Api, Call, Found};
+use super::{lease, rights};
 use crate::clock::Time;
-use crate::store::{Finding, Lock, LockMode, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, View};
+use crate::store::{Finding, Lock, LockMode, StoreError, Unsupported};
+use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
 const TOKENS: &str = "distlock-tokens";
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
+const POLL: Duration = Duration::from_secs(2);
+
+/// After this many reads, a caller whose Role has no `watch` asks for one again.
+const POLLS_WITHOUT_RIGHT: u32 = 300;
+
 pub(super) struct Kubernetes(pub(super) Api);
 
 impl Kubernetes {
+    async fn create(&self, lease: &Value, time: Duration) -> Reply<Option<View>> {
+        self.view("", Call::with_body(Method::POST, lease, time)).await
+    }
+
     /// A patch never creates a Lease. A PUT would bring a deleted one back.
-    async fn write(&self, name: Option<&str>, body: Value, time: Duration) -> Reply<Option<View>> {
-        let (method, rest) = name.map_or((Method::POST, String::new()), |name| (Method::PATCH, format!("/{name}")));
-        self.0.call(method, &rest, Some(body), time).await?.as_ref().map(view).transpose()
+    async fn patch(&self, name: &str, patch: &Value, time: Duration) -> Reply<Option<View>> {
+        self.view(&format!("/{name}"), Call::with_body(Method::PATCH, patch, time)).await
+    }
+
+    async fn view(&self, rest: &str, call: Call) -> Reply<Option<View>> {
+        self.0.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
     }
 
     /// Deletes the Leases that crashed holders have left.
@@ -47,7 +61,7 @@ impl Kubernetes {
     async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
         let query =
             format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
-        let Some(Found { object, date }) = self.0.call(Method::GET, &query, None, time).await? else {
+        let Some(Found { object, date }) = self.0.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
         let mut leases = Vec::new();
@@ -63,6 +77,7 @@ impl Kubernetes {
 impl Service for Kubernetes {
     const HAS_QUEUE: bool = false;
     const MAX_IN_FLIGHT: usize = 32;
+    const HAS_COUNTER: bool = true;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, lacks) = match lock.mode {
@@ -79,67 +94,78 @@ impl Service for Kubernetes {
 
     async fn connect(&self) -> Reply<()> {
         self.0.connect().await?;
-        // A missing right would otherwise show only at the first renewal or release.
-        let time = self.0.target.connect_timeout;
-        for (method, body) in [(Method::GET, None), (Method::PATCH, Some(json!({}))), (Method::DELETE, None)] {
-            self.0.call(method, "/distlock-ping?dryRun=All", body, time).await?;
-        }
-        self.ping(time).await
+        self.ping(&Lock { timeout: self.0.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
+        rights::check(&self.0).await
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.
-    async fn ping(&self, time: Duration) -> Reply<()> {
+    async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
         let lease = json!({ "metadata": { "name": "distlock-ping" } });
-        self.0.call(Method::POST, "?dryRun=All", Some(lease), time).await.map(drop)
+        self.0.call("?dryRun=All", Call::with_body(Method::POST, &lease, lock.timeout)).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let found = self.0.call(Method::GET, &format!("/{}", lease::name(lock.key)), None, lock.timeout).await?;
-        found.as_ref().map_or_else(|| Ok(View::default()), view)
+        Ok(self.view(&format!("/{}", lease::name(lock.key)), Call::get(lock.timeout)).await?.unwrap_or_default())
     }
 
+    /// A caller that was refused before only reads, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        let created = self.write(None, lease::held(lock.key, entry, None, true), lock.timeout).await?;
-        match created.and_then(|mut view| view.nodes.pop()) {
-            Some(node) => Ok(First::Created(node)),
-            None => self.read(lock).await.map(First::Found),
+        if !lock.asked_before
+            && let Some(mut view) = self.create(&lease::created(lock.key, entry), lock.timeout).await?
+            && let Some(node) = view.nodes.pop()
+        {
+            return Ok(First::Created(node));
         }
+        self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done)
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
-        let (name, fields) =
-            (seen.container.map(|_| lease::name(lock.key)), lease::held(lock.key, entry, seen.container, true));
-        match self.write(name.as_deref(), fields, lock.timeout).await? {
+        let written = match &seen.container {
+            Some(Container { version, transitions }) => {
+                let patch = lease::held(lock.key, entry, version, Some(transitions + 1));
+                self.patch(&lease::name(lock.key), &patch, lock.timeout).await?
+            }
+            None => self.create(&lease::created(lock.key, entry), lock.timeout).await?,
+        };
+        match written {
             Some(view) => Ok((true, view)),
             None => Ok((false, self.read(lock).await?)),
         }
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let patch = lease::held(lock.key, entry, Some(node.version), false);
-        Ok(self.write(Some(&node.name), patch, lock.timeout).await?.and_then(|mut view| view.nodes.pop()))
+        let mut call = Call::with_body(Method::PATCH, &lease::held(lock.key, entry, &node.version, None), lock.timeout);
+        call.is_renewal = node.entry.token == lock.token;
+        Ok(self.view(&format!("/{}", node.name), call).await?.and_then(|mut view| view.nodes.pop()))
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
         if !node.owns_container {
-            return Ok(self.write(Some(&node.name), lease::freed(node.version), lock.timeout).await?.is_some());
+            return Ok(self.patch(&node.name, &lease::freed(&node.version), lock.timeout).await?.is_some());
         }
-        let options = json!({ "preconditions": { "resourceVersion": node.version.to_string() } });
-        Ok(self.0.call(Method::DELETE, &format!("/{}", node.name), Some(options), lock.timeout).await?.is_some())
+        let options = json!({ "preconditions": { "resourceVersion": node.version } });
+        let call = Call::with_body(Method::DELETE, &options, lock.timeout);
+        Ok(self.0.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
-    async fn base(&self, time: Duration) -> Reply<Option<Base>> {
-        let Some(Found { object, .. }) = self.0.call(Method::GET, &format!("/{TOKENS}"), None, time).await? else {
+    async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
+        let Some(Found { object, .. }) = self.0.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
-        let value = object.pointer("/metadata/annotations/distlock~1base").and_then(Value::as_str).unwrap_or_default();
-        Base::parse(value.as_bytes(), lease::version(&object)?).map(Some)
+        let text = |path| object.pointer(path).and_then(Value::as_str);
+        let value = text("/metadata/annotations/distlock~1base").unwrap_or_default();
+        Stored::parse(value.as_bytes(), text("/metadata/annotations/distlock~1last"), lease::version(&object)?)
+            .map(Some)
     }
 
-    async fn set_base(&self, old: Option<Base>, value: i64, time: Duration) -> Reply<()> {
-        let version = old.map(|old| old.version.to_string());
-        let metadata = json!({ "name": TOKENS, "resourceVersion": version, "annotations": { "distlock/base": value.to_string() } });
-        self.write(old.map(|_| TOKENS), json!({ "metadata": metadata }), time).await.map(drop)
+    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
+        let mut annotations = Map::from_iter([("distlock/base".to_owned(), new.value.to_string().into())]);
+        annotations.extend(new.last.map(|last| ("distlock/last".to_owned(), last.to_string().into())));
+        let version = old.map(|old| &old.version);
+        let lease = json!({ "metadata": { "name": TOKENS, "resourceVersion": version, "annotations": annotations } });
+        let written =
+            if old.is_some() { self.patch(TOKENS, &lease, time).await } else { self.create(&lease, time).await };
+        Ok(written?.is_some())
     }
 
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
@@ -148,10 +174,22 @@ impl Service for Kubernetes {
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         let version = match self.0.version(time).await {
-            Ok(version) => Finding::ok("version", format!("Kubernetes {version}")),
+            Ok(version) => Finding::of_version("Kubernetes", &version, "1.25"),
             Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
         };
         vec![version, self.0.target.transport()]
+    }
+
+    /// Without a watch, the caller reads at the interval of client-go.
+    async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
+        let begin = Time::now();
+        let status = self.0.watch(&lease::name(lock.key), wakeup, lock.timeout).await;
+        let polls = if status == Some(StatusCode::FORBIDDEN) { POLLS_WITHOUT_RIGHT } else { 0 };
+        for _ in 0..polls {
+            sleep(POLL).await;
+            wakeup.notify_one();
+        }
+        sleep(POLL.saturating_sub(Time::now().saturating_since(begin))).await;
     }
 
     /// The server may go on with a request whose stream was reset.
@@ -173,8 +211,4 @@ impl fmt::Debug for Kubernetes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, namespace {}", self.0.target, self.0.namespace)
     }
-}
-
-fn view(found: &Found) -> Reply<View> {
-    lease::view(&found.object, found.date)
 }

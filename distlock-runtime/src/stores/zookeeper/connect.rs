@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 use tracing::warn;
 use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
 
@@ -22,6 +21,7 @@ use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::coordination::link::{Attempt, Connection};
 use crate::stores::coordination::target::{Host, Target};
+use crate::stores::handshake::handshake;
 
 pub(super) struct Ensemble {
     pub(super) target: Target,
@@ -58,8 +58,10 @@ impl Ensemble {
                 state.changed().await;
             }
         });
+        // The next connection takes the session, so the requests on this one can't go on.
+        let retired = pin!(connection.retired());
         let heartbeats = pin!(Session::send_heartbeats(&connection, self.target.connect_timeout));
-        attempt.serve(connection.clone(), select(disconnected, heartbeats)).await;
+        attempt.serve(connection.clone(), select(select(disconnected, retired), heartbeats)).await;
         self.session().iter_mut().for_each(|(_, connected)| *connected = Time::now());
     }
 
@@ -79,11 +81,12 @@ impl Ensemble {
             let Some(host) = hosts.get(self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len()) else { break };
             let (name, sent) = (format!("ZooKeeper at {host}"), Time::now());
             let late = || StoreError::transient(format!("{name} could not be connected to within {time:?}"));
-            match timeout(time, self.connect_to(host, &name, connector.clone())).await.unwrap_or_else(|_| Err(late())) {
+            match handshake(time, self.connect_to(host, &name, connector.clone())).await.unwrap_or_else(|| Err(late()))
+            {
                 // From here on the crate has a task, which ends only with this thread. So no other server is tried.
                 Ok(client) => {
-                    let opened = timeout(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
-                    let session = opened.map_err(|_| late())?.map_err(|error| explain(error, &name))?;
+                    let opened = handshake(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
+                    let session = opened.ok_or_else(late)?.map_err(|error| explain(error, &name))?;
                     return Ok(Connection::new(session, name));
                 }
                 Err(error) if error.is_transient() => errors.push(error),

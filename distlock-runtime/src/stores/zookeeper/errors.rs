@@ -4,6 +4,8 @@ use zookeeper_client::Error;
 
 use crate::store::StoreError;
 
+pub(super) const EPHEMERAL_ON_LOCAL_SESSION: i32 = -120;
+
 pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let text = format!("{name}: {error}");
     match error {
@@ -14,7 +16,12 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
         Error::NoAuth => StoreError::permanent(format!(
             "{text}; check the login: a znode below the root belongs to another identity"
         )),
-        Error::AuthFailed => StoreError::permanent(format!("{text}; check the user, the password and `auth`")),
+        Error::AuthFailed => StoreError::permanent(format!(
+            "{text}; check the user, the password and `auth`; from 3.9.6 on, `auth=sasl` needs `zookeeper.fips-mode=false`"
+        )),
+        Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => StoreError::permanent(format!(
+            "{name} allows our session no ephemeral znode; with `localSessionsEnabled`, set `localSessionsUpgradingEnabled=true`"
+        )),
         Error::InvalidAcl => StoreError::permanent(format!(
             "{text}; the server has accepted no login; check `auth`, and its `authProvider`"
         )),

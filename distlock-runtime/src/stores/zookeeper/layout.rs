@@ -61,10 +61,11 @@ impl Layout {
     }
 }
 
-/// The data of a key's parent znode: the key, if the name doesn't tell it.
+/// The data of a parent znode that distlock creates: the key if the name doesn't tell it, or else a mark. A client can't tell a container
+/// from somebody's persistent znode in another way.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Each byte may be escaped as three.
-    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) { key.as_bytes() } else { &[] }
+    if 3 * key.len() > LONGEST_NAME && name(key).contains(CUT) { key.as_bytes() } else { b"distlock" }
 }
 
 /// Returns `None` for a name that was cut.

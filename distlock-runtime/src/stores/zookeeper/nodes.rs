@@ -7,7 +7,7 @@ use super::layout::{Layout, parent_data};
 use super::results;
 use super::session::Session;
 use crate::store::Lock;
-use crate::stores::coordination::{Entry, Node, View};
+use crate::stores::coordination::{Container, Entry, Node, View};
 
 /// How often a write is repeated in another form: with or without a parent, a folder or an earlier result.
 const FORMS: usize = 8;
@@ -22,40 +22,46 @@ pub(super) struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// A follower may lag behind. After a write of this session, it doesn't.
-    pub(super) async fn read(&self, has_written: bool) -> Result<View, Error> {
+    /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag behind. After a write of this session, it
+    /// doesn't.
+    pub(super) async fn read(&self, has_written: bool) -> Result<(View, Option<usize>), Error> {
         let (client, parent) = (&self.session.client, self.layout.parent(self.lock.key));
-        let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.list_children(&parent));
+        let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.get_children(&parent));
         if let Some(synced) = synced {
             synced.await?;
         }
-        let (children, container) = match listed.await {
+        let (children, stat) = match listed.await {
             Err(Error::NoNode) => (Vec::new(), None),
-            children => (children?, Some(0)),
+            listed => listed.map(|(children, stat)| (children, Some(stat)))?,
         };
         let mut paths: Vec<_> = children.iter().map(|child| format!("{parent}/{child}")).collect();
-        // The result comes last. A holder that is gone by then has saved it.
-        paths.extend(self.lock.idempotent.then(|| self.layout.result(self.lock.key).1));
+        // Somebody else's znode may have a megabyte of data.
+        let mark = parent_data(self.lock.key);
+        let may_be_ours =
+            !paths.is_empty() && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
+        paths.extend(may_be_ours.then_some(parent));
         let mut found = self.get_all(&paths).await?;
-        let result = if self.lock.idempotent { found.pop().flatten() } else { None };
-        let result = result.and_then(|(data, stat)| results::decode(self.session, &data, &stat));
+        let owns_container = may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
+        // The result comes last. A holder that is gone by then has saved it.
+        let result = self.result_length().await?;
         let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
             let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
-            Some(Node {
-                owns_container: children.len() == 1,
-                ..node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat)
-            })
+            let node = node(path, Entry::decode(&data).unwrap_or_else(foreign), &stat);
+            Some(Node { owns_container, is_alone: children.len() == 1, ..node })
         };
         let mut nodes: Vec<_> = paths.into_iter().zip(found).filter_map(node).collect();
         // That is the order of the sequence numbers, until these overflow.
         nodes.sort_by_key(|node| node.created);
-        Ok(View { nodes, result, container })
+        Ok((View { nodes, result: None, container: stat.map(|_| Container::default()) }, result))
     }
 
-    /// Whether the server knows of a result, expired or not.
-    pub(super) async fn has_result(&self) -> Result<bool, Error> {
-        Ok(self.session.client.check_stat(&self.layout.result(self.lock.key).1).await?.is_some())
+    /// The bytes of an idempotent lock's result, if the server has one, expired or not.
+    pub(super) async fn result_length(&self) -> Result<Option<usize>, Error> {
+        if !self.lock.idempotent {
+            return Ok(None);
+        }
+        results::length(self.session, &self.layout.result(self.lock.key).1).await
     }
 
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
@@ -90,11 +96,11 @@ impl Nodes<'_> {
             Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
                 session.wrote(stat);
                 let node = Node {
-                    version: 0,
+                    version: "0".to_owned(),
                     session: session.client.session_id().0,
                     ..node(path.clone(), entry.clone(), stat)
                 };
-                Ok(Some(Node { owns_container: true, ..node }))
+                Ok(Some(Node { owns_container: true, is_alone: true, ..node }))
             }
             Ok(_) => Err(unexpected()),
             Err(OperationFailed { index: 0, source: Error::NodeExists }) => Ok(None),
@@ -120,25 +126,47 @@ impl Nodes<'_> {
     }
 
     /// Writes an entry into a node, or deletes the node, and saves the lock's result. Returns `None` if the node has changed.
+    ///
+    /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to take its container along: in the same
+    /// step if it seems to be the last one, and otherwise by the next request.
     pub(super) async fn change(&self, node: &Node, entry: Option<&Entry>) -> Result<Option<Node>, Error> {
         let (folder, _) = self.layout.result(self.lock.key);
-        let (mut has_result, mut deletes_parent) = (false, node.owns_container && entry.is_none());
+        let leaves_container = node.owns_container && entry.is_none();
+        let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
         for _ in 0..FORMS {
             match self.commit_change(node, entry, has_result, deletes_parent)?.await {
-                Ok(answers) => return Ok(Some(self.changed(node, entry, answers.first()))),
+                Ok(answers) => {
+                    if leaves_container && !deletes_parent {
+                        self.delete_parent_if_empty();
+                    }
+                    return Ok(Some(self.changed(node, entry, answers.first())));
+                }
                 Err(OperationFailed { index: 0, source: Error::NoNode | Error::BadVersion }) => return Ok(None),
                 Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
                 Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
                 Err(OperationFailed { source: Error::NoNode, .. }) => {
                     results::create_folder(self.session, &folder).await?;
                 }
-                Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth, .. }) if deletes_parent => {
+                Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth | Error::BadVersion, .. })
+                    if deletes_parent =>
+                {
                     deletes_parent = false;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
         Err(Error::BadVersion)
+    }
+
+    /// Looks at the container once more, because another znode may have taken its place. The caller doesn't wait for that.
+    fn delete_parent_if_empty(&self) {
+        let client = self.session.client.clone();
+        let parent = self.layout.parent(self.lock.key);
+        let mark = parent_data(self.lock.key).to_vec();
+        self.session.runtime.spawn(async move {
+            let (data, stat) = client.get_data(&parent).await?;
+            if data == mark && stat.num_children == 0 { client.delete(&parent, Some(0)).await } else { Ok(()) }
+        });
     }
 
     fn commit_change(
@@ -148,8 +176,8 @@ impl Nodes<'_> {
         has_result: bool,
         deletes_parent: bool,
     ) -> Result<impl Future<Output = Result<Vec<MultiWriteResult>, zookeeper_client::MultiWriteError>>, Error> {
-        let (mut writer, parent) = (self.session.client.new_multi_writer(), self.layout.parent(self.lock.key));
-        let version = Some(i32::try_from(node.version).map_err(|_| unexpected())?);
+        let mut writer = self.session.client.new_multi_writer();
+        let version = Some(node.version.parse().map_err(|_| unexpected())?);
         match entry {
             Some(entry) => writer.add_set_data(&node.name, entry.encode().as_bytes(), version)?,
             None => writer.add_delete(&node.name, version)?,
@@ -162,13 +190,14 @@ impl Nodes<'_> {
                 writer.add_create(&path, &data, &self.session.options(CreateMode::Persistent))?;
             }
             if entry.is_some() {
-                // This wakes the waiters.
-                writer.add_set_data(&parent, parent_data(self.lock.key), None)?;
+                // A deletion wakes the waiters. Nobody ever sees this znode.
+                let signal = self.layout.new_node(self.lock.key);
+                writer.add_create(&signal, &[], &self.session.options(CreateMode::Persistent))?;
+                writer.add_delete(&signal, None)?;
             }
         }
         if deletes_parent {
-            // The server itself deletes only 10,000 containers a minute.
-            writer.add_delete(&parent, None)?;
+            writer.add_delete(&self.layout.parent(self.lock.key), Some(0))?;
         }
         Ok(writer.commit())
     }
@@ -176,13 +205,17 @@ impl Nodes<'_> {
     fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {
         let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else { return old.clone() };
         self.session.wrote(stat);
-        Node { owns_container: old.owns_container, ..node(old.name.clone(), entry.clone(), stat) }
+        Node {
+            owns_container: old.owns_container,
+            is_alone: old.is_alone,
+            ..node(old.name.clone(), entry.clone(), stat)
+        }
     }
 }
 
 fn node(path: String, entry: Entry, stat: &Stat) -> Node {
     Node {
-        version: stat.version.into(),
+        version: stat.version.to_string(),
         session: stat.ephemeral_owner,
         ..Node::new(path, entry, stat.czxid, stat.mzxid)
     }

@@ -57,14 +57,7 @@ pub(super) async fn diagnose(session: &Session, ensemble: &Ensemble, time: Durat
 async fn version(target: &Target, time: Duration) -> Finding {
     for host in target.hosts.iter().filter(|_| !target.is_tls) {
         if let Ok(Some(version)) = timeout(time, ask_for_version(host)).await {
-            let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-            let found = format!("ZooKeeper {version}");
-            let is_old = numbers.as_slice() < [3, 6].as_slice();
-            return if is_old {
-                Finding::error("version", found, "upgrade to 3.6 or later")
-            } else {
-                Finding::ok("version", found)
-            };
+            return Finding::of_version("ZooKeeper", &version, "3.6");
         }
     }
     Finding::unknown("version", "no server answers `srvr` without TLS", "make sure that it is 3.6 or later")

@@ -15,7 +15,7 @@ pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
 }
 
 /// Returns `None` if the result's time is over. What can't be read stays a result, so that no function runs again for it.
-pub(super) fn decode(session: &Session, data: &[u8], stat: &Stat) -> Option<String> {
+fn decode(session: &Session, data: &[u8], stat: &Stat) -> Option<String> {
     let text = String::from_utf8_lossy(data);
     match split(&text) {
         Some((keep, result)) => (session.age(stat) <= keep).then(|| result.to_owned()),
@@ -27,15 +27,18 @@ fn split(text: &str) -> Option<(Duration, &str)> {
     text.split_once('\n').and_then(|(keep, result)| Some((Duration::from_millis(keep.parse().ok()?), result)))
 }
 
-pub(super) async fn saved(session: &Session, path: &str) -> Result<Option<SavedResult>, Error> {
+pub(super) async fn length(session: &Session, path: &str) -> Result<Option<usize>, Error> {
+    Ok(session.client.check_stat(path).await?.map(|stat| stat.data_length.unsigned_abs() as usize))
+}
+
+/// Returns the result unless its time is over, and when that will be.
+pub(super) async fn read(session: &Session, path: &str) -> Result<Option<(String, SavedResult)>, Error> {
     let (data, stat) = match session.client.get_data(path).await {
         Err(Error::NoNode) => return Ok(None),
         found => found?,
     };
-    Ok(match split(&String::from_utf8_lossy(&data)) {
-        Some((keep, _)) => keep.checked_sub(session.age(&stat)).map(|left| SavedResult::lasting(Some(left))),
-        None => Some(SavedResult::default()),
-    })
+    let left = split(&String::from_utf8_lossy(&data)).map(|(keep, _)| keep.saturating_sub(session.age(&stat)));
+    Ok(decode(session, &data, &stat).map(|result| (result, SavedResult::lasting(left))))
 }
 
 pub(super) async fn create_folder(session: &Session, folder: &str) -> Result<(), Error> {

@@ -19,7 +19,8 @@ use super::{operator, results};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, View};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
+use crate::stores::downloads::Downloads;
 use crate::task;
 
 /// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.
@@ -34,11 +35,12 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(5);
 pub(super) struct ZooKeeper {
     ensemble: Arc<Ensemble>,
     link: Link<Session>,
+    downloads: Downloads,
 }
 
 impl ZooKeeper {
     pub(super) fn new(ensemble: Ensemble) -> ZooKeeper {
-        ZooKeeper { ensemble: Arc::new(ensemble), link: Link::new() }
+        ZooKeeper { ensemble: Arc::new(ensemble), link: Link::new(), downloads: Downloads::default() }
     }
 
     fn begin(&self, attempt: Attempt<Session>) {
@@ -59,8 +61,28 @@ impl ZooKeeper {
             return Err(StoreError::permanent(format!("ZooKeeper takes records of up to {LONGEST_RECORD} bytes")));
         }
         let connection = self.connection(lock.timeout).await?;
+        // A new connection would end the renewal, which has more time than the request that finds this one silent.
+        let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| connection.pins.count());
         let nodes = self.nodes(&connection, lock);
         write(&connection, lock, entry, nodes.change(node, entry)).await
+    }
+
+    async fn view(&self, connection: &Connection<Session>, lock: &Lock<'_>, has_written: bool) -> Reply<View> {
+        let (view, bytes) = send(connection, lock.timeout, self.nodes(connection, lock).read(has_written)).await?;
+        Ok(View { result: self.download(connection, lock, bytes).await?.map(|(result, _)| result), ..view })
+    }
+
+    /// Reads the result, if the server has one of some `bytes`.
+    async fn download(
+        &self,
+        connection: &Connection<Session>,
+        lock: &Lock<'_>,
+        bytes: Option<usize>,
+    ) -> Reply<Option<(String, SavedResult)>> {
+        let Some(bytes) = bytes else { return Ok(None) };
+        let (_, path) = self.ensemble.layout.result(lock.key);
+        let read = send(connection, lock.timeout, results::read(&connection.client, &path));
+        Box::pin(self.downloads.run(bytes, lock.timeout, read)).await
     }
 
     /// A session lives only while it has a connection, also if no call needs one.
@@ -108,32 +130,40 @@ impl Service for ZooKeeper {
     }
 
     /// A check goes through the quorum as a write does.
-    async fn ping(&self, time: Duration) -> Reply<()> {
-        let connection = self.connection(time).await?;
+    async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
+        let connection = self.connection(lock.timeout).await?;
         let check = async {
             let mut writer = connection.client.client.new_multi_writer();
             writer.add_check_version(&self.ensemble.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
-        send(&connection, time, check).await
+        let answer = send(&connection, lock.timeout, check).await;
+        if answer.is_err() && lock.is_for_renewal && connection.is_silent_for(lock.timeout) {
+            connection.retire();
+        }
+        answer
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
         let connection = self.connection(lock.timeout).await?;
-        send(&connection, lock.timeout, self.nodes(&connection, lock).read(false)).await
+        self.view(&connection, lock, false).await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let connection = self.connection(lock.timeout).await?;
         let nodes = self.nodes(&connection, lock);
-        let has_result =
-            async || Ok::<_, StoreError>(lock.idempotent && send(&connection, lock.timeout, nodes.has_result()).await?);
+        let result_length = async || {
+            if lock.idempotent { send(&connection, lock.timeout, nodes.result_length()).await } else { Ok(None) }
+        };
         // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
-        let may_create = !has_result().await.map_err(StoreError::nothing_done)?;
-        let created =
-            if may_create { write(&connection, lock, Some(entry), nodes.create_first(entry)).await? } else { None };
-        match created {
-            Some(node) if !has_result().await.map_err(StoreError::after_unanswered)? => Ok(First::Created(node)),
+        let bytes = result_length().await.map_err(StoreError::nothing_done)?;
+        if let Some((result, _)) = self.download(&connection, lock, bytes).await? {
+            return Ok(First::Found(View { result: Some(result), ..View::default() }));
+        }
+        match write(&connection, lock, Some(entry), nodes.create_first(entry)).await? {
+            Some(node) if result_length().await.map_err(StoreError::after_unanswered)?.is_none() => {
+                Ok(First::Created(node))
+            }
             Some(_) => self.read(lock).await.map(First::Found).map_err(StoreError::after_unanswered),
             None => self.read(lock).await.map(First::Found).map_err(StoreError::nothing_done),
         }
@@ -143,7 +173,7 @@ impl Service for ZooKeeper {
         let connection = self.connection(lock.timeout).await?;
         let nodes = self.nodes(&connection, lock);
         write(&connection, lock, Some(entry), nodes.append(entry, seen.container.is_some())).await?;
-        let view = send(&connection, lock.timeout, nodes.read(true)).await;
+        let view = self.view(&connection, lock, true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
@@ -162,7 +192,7 @@ impl Service for ZooKeeper {
         Ok(self.change(lock, node, None).await?.is_some())
     }
 
-    async fn base(&self, time: Duration) -> Reply<Option<Base>> {
+    async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
         let connection = self.connection(time).await?;
         let client = &connection.client.client;
         let read = async {
@@ -171,14 +201,17 @@ impl Service for ZooKeeper {
                 (synced, found) => synced.and(found).map(Some),
             }
         };
-        send(&connection, time, read).await?.map(|(data, stat)| Base::parse(&data, stat.version.into())).transpose()
+        send(&connection, time, read)
+            .await?
+            .map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string()))
+            .transpose()
     }
 
-    async fn set_base(&self, old: Option<Base>, value: i64, time: Duration) -> Reply<()> {
+    async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
         let connection = self.connection(time).await?;
-        let (session, path, data) = (&connection.client, self.ensemble.layout.base(), value.to_string());
+        let (session, path, data) = (&connection.client, self.ensemble.layout.base(), new.value.to_string());
         let write = async {
-            let written = match old.and_then(|old| old.version.try_into().ok()) {
+            let written = match old.and_then(|old| old.version.parse().ok()) {
                 Some(version) => session.client.set_data(&path, data.as_bytes(), Some(version)).await.map(drop),
                 None => session
                     .client
@@ -186,7 +219,11 @@ impl Service for ZooKeeper {
                     .await
                     .map(drop),
             };
-            if matches!(written, Err(Error::BadVersion | Error::NodeExists)) { Ok(()) } else { written }
+            if matches!(written, Err(Error::BadVersion | Error::NodeExists)) {
+                Ok(false)
+            } else {
+                written.map(|()| true)
+            }
         };
         send(&connection, time, write).await
     }
@@ -199,7 +236,8 @@ impl Service for ZooKeeper {
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
         let (connection, (_, path)) = (self.connection(lock.timeout).await?, self.ensemble.layout.result(lock.key));
-        send(&connection, lock.timeout, results::saved(&connection.client, &path)).await
+        let bytes = send(&connection, lock.timeout, results::length(&connection.client, &path)).await?;
+        Ok(self.download(&connection, lock, bytes).await?.map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
@@ -291,6 +329,7 @@ async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<()
         match event.event_type {
             EventType::Session => return Ok(()),
             EventType::NodeDeleted => wakeup.notify_one(),
+            // Processes of earlier versions announce a result in this way.
             EventType::NodeDataChanged if event.path == parent => wakeup.notify_one(),
             _ => {}
         }

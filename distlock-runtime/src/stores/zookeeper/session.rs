@@ -3,16 +3,20 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error, Stat};
 
+use super::errors::EPHEMERAL_ON_LOCAL_SESSION;
 use super::layout::Layout;
 use super::liveness::{HEARTBEAT, Liveness, MARGIN};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::coordination::link::Connection;
+
+const MOST_HEARTBEATS: usize = 8;
 
 pub(super) struct Session {
     pub(super) client: Client,
@@ -36,17 +40,47 @@ impl Session {
         let (client, results) = (&session.client, layout.results());
         let written = match client.set_data(&results, &[], None).await {
             Err(Error::NoNode) => {
-                // Other applications may need the folders above the root.
-                if let Some((above, _)) = layout.root.rsplit_once('/').filter(|(above, _)| !above.is_empty()) {
-                    client.mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
-                }
-                client.mkdir(&results, &session.options(CreateMode::Persistent)).await?;
+                session.create_root(layout).await?;
                 client.set_data(&results, &[], None).await?
             }
             written => written?,
         };
         session.wrote(&written);
-        Ok(session)
+        match session.try_ephemeral(&results).await {
+            // A follower says so of a local session. Ours is too young to have expired.
+            Err(Error::SessionExpired) if Time::now().saturating_since(connect_sent) < client.session_timeout() / 2 => {
+                Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
+            }
+            tried => tried.map(|()| session),
+        }
+    }
+
+    /// Creates an ephemeral znode, and deletes it in the same step. That makes a local session global, or shows that it can't become so.
+    async fn try_ephemeral(&self, parent: &str) -> Result<(), Error> {
+        let path = format!("{parent}/{}", self.client.session_id());
+        let mut writer = self.client.new_multi_writer();
+        writer.add_create(&path, &[], &self.options(CreateMode::Ephemeral))?;
+        writer.add_delete(&path, None)?;
+        writer.commit().await.map(drop).map_err(Error::from)
+    }
+
+    /// Creates the root with its folder of results. The server checks the right to create a znode before it sees that it exists, so this
+    /// goes upwards only as far as znodes are missing.
+    async fn create_root(&self, layout: &Layout) -> Result<(), Error> {
+        let options = self.options(CreateMode::Persistent);
+        let create = async |path: &str| match self.client.create(path, &[], &options).await {
+            Ok(_) | Err(Error::NodeExists) => Ok(()),
+            Err(error) => Err(error),
+        };
+        match create(&layout.results()).await {
+            Err(Error::NoNode) => {}
+            created => return created,
+        }
+        if let (Err(Error::NoNode), Some((above, _))) = (create(&layout.root).await, layout.root.rsplit_once('/')) {
+            // Other applications may need the folders above the root.
+            self.client.mkdir(above, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+        }
+        self.client.mkdir(&layout.results(), &options).await
     }
 
     /// With a login, only that identity may use what distlock creates.
@@ -54,21 +88,17 @@ impl Session {
         mode.with_acls(if self.has_login { Acls::creator_all() } else { Acls::anyone_all() })
     }
 
-    /// Returns when the leader can't be reached.
+    /// Returns when the leader can't be reached. No heartbeat waits for an earlier one, so a slow server lags only by its latency.
     pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
         let session = &connection.client;
-        loop {
-            sleep(HEARTBEAT).await;
+        let heartbeat = async |()| {
             let sent = Time::now();
-            match connection.within(time, session.client.sync("/")).await {
-                Ok(Ok(())) => {
-                    session.liveness.lock().unwrap_or_else(PoisonError::into_inner).answered(sent, Time::now());
-                }
-                // A busy connection stays open, and a silent one is closed by now.
-                Err(_) => {}
-                Ok(Err(_)) => return,
-            }
-        }
+            // After a timeout, a busy connection stays open, and a silent one is retired.
+            let Ok(answer) = connection.within(time, session.client.sync("/")).await else { return Ok(()) };
+            answer.map(|()| session.liveness.lock().unwrap_or_else(PoisonError::into_inner).answered(sent, Time::now()))
+        };
+        let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
+        drop(beats.try_for_each_concurrent(MOST_HEARTBEATS, heartbeat).await);
     }
 
     /// Refuses a lock whose ttl is too long for the session that the server has granted.

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,6 +24,10 @@ pub(super) struct Link {
     /// Whether a command was passed on after [`Trip::Late`].
     pub(super) delivered: watch::Sender<bool>,
     pub(super) connections: AtomicU64,
+    /// Each open connection has a clone.
+    pub(super) open: Arc<()>,
+    /// Until when the bandwidth of each way is used up.
+    busy: Mutex<[Instant; 2]>,
     /// Separate links for the connections whose first bytes contain a text.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
 }
@@ -42,6 +46,7 @@ pub(super) struct State {
 pub(super) struct Flow {
     pub(super) held: bool,
     pub(super) delay: Duration,
+    pub(super) bytes_per_second: Option<u32>,
 }
 
 pub(super) struct Trigger {
@@ -101,6 +106,8 @@ impl Link {
             tripped: watch::Sender::default(),
             delivered: watch::Sender::default(),
             connections: AtomicU64::default(),
+            open: Arc::default(),
+            busy: Mutex::new([Instant::now(); 2]),
             branches: Mutex::default(),
         }
     }
@@ -123,6 +130,7 @@ impl Link {
 
     async fn serve(&self, mut client: TcpStream, resets: u64) -> std::io::Result<()> {
         self.connections.fetch_add(1, Ordering::Relaxed);
+        let _open = self.open.clone();
         let address = self.server.lock().unwrap().clone();
         let mut server = TcpStream::connect(address).await?;
         client.set_nodelay(true)?;
@@ -170,7 +178,7 @@ impl Link {
             if data.is_empty() {
                 return Ok(End::Closed);
             }
-            let (mut delay, mut is_late) = (self.state.borrow().flow(way).delay, false);
+            let (mut delay, mut is_late) = (self.time_to_pass(way, length), false);
             if way == Way::Replies {
                 delay += std::mem::take(&mut *late.lock().unwrap());
             } else if let Some(trip) = self.trips(data) {
@@ -193,6 +201,15 @@ impl Link {
                 self.delivered.send_replace(true);
             }
         }
+    }
+
+    fn time_to_pass(&self, way: Way, bytes: usize) -> Duration {
+        let Flow { delay, bytes_per_second, .. } = *self.state.borrow().flow(way);
+        let Some(rate) = bytes_per_second else { return delay };
+        let now = Instant::now();
+        let busy = &mut self.busy.lock().unwrap()[way as usize];
+        *busy = now.max(*busy) + Duration::from_secs(bytes as u64) / rate;
+        delay + (*busy - now)
     }
 
     /// Waits as long as this way is held; says whether what was held is to be dropped. Both are read at once, so that
@@ -247,7 +264,10 @@ impl Link {
             }
             // Not the end of the connection.
             Trip::Late(_) | Trip::LateReply(_) => {}
-            Trip::Silence => {
+            Trip::Silence | Trip::Answer(_) => {
+                if let Trip::Answer(answer) = trip {
+                    client.write_all(&answer(command)).await?;
+                }
                 self.tripped.send_modify(|times| *times += 1);
                 while client.read(&mut [0; 1024]).await? > 0 {}
             }

@@ -1,0 +1,74 @@
+//! The way of a request: it gets its leases, and then joins a queue of the sender.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::batches::{Queued, Scope};
+use super::client::{Client, lacks_lease};
+use super::layout::Layout;
+use super::leases::Leases;
+use super::messages::{Op, TxnAnswer};
+use super::sender::{Kind, Request, Sender};
+use crate::store::StoreError;
+use crate::stores::coordination::Reply;
+
+pub(super) struct Requests {
+    pub(super) sender: Arc<Sender>,
+    client: Arc<Client>,
+    layout: Layout,
+    leases: Leases,
+    renewals: mpsc::UnboundedSender<Queued<Request>>,
+    others: mpsc::UnboundedSender<Queued<Request>>,
+}
+
+/// Writes a key that must last for `ttl`. Until the request has its leases, the put has the milliseconds in place of one.
+pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
+    Op::put(key, value, i64::try_from(ttl.as_millis() + 1).unwrap_or(i64::MAX))
+}
+
+impl Requests {
+    pub(super) fn new(client: Arc<Client>, layout: Layout) -> Requests {
+        let sender = Arc::new(Sender::new(client.clone()));
+        let [renewals, others] = [Kind::Renewal, Kind::Other].map(|kind| {
+            let (requests, queue) = mpsc::unbounded_channel();
+            client.runtime.spawn(sender.clone().run(kind, queue));
+            requests
+        });
+        Requests { sender, leases: Leases::new(client.clone()), client, layout, renewals, others }
+    }
+
+    pub(super) async fn send(&self, kind: Kind, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
+        match self.send_once(kind, scope, operations.clone(), time).await {
+            Err(error) if lacks_lease(&error) => {
+                self.leases.forget();
+                self.send_once(kind, scope, operations, time).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// The grant and the transaction each have `time`.
+    async fn send_once(&self, kind: Kind, scope: Scope, mut operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
+        let late = || StoreError::unanswered(format!("{} did not answer within {time:?}", self.client.target));
+        let mut reserved = Vec::new();
+        for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
+            let ttl = Duration::from_millis(put.lease.unsigned_abs());
+            reserved.push((self.leases.reserve(ttl, self.layout.is_result(&put.key), &self.layout, time), put));
+        }
+        let mut listings = Vec::new();
+        for (grant, put) in reserved {
+            let lease = timeout(time, grant.lease()).await.map_err(|_| late().nothing_done())??;
+            put.lease = lease.id;
+            listings.extend(lease.last_hour.map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)));
+        }
+        let (request, answer) = Request::new(scope, operations, listings, time);
+        let queue = if kind == Kind::Renewal { &self.renewals } else { &self.others };
+        // If the thread has ended, the answer says so.
+        drop(queue.send(request));
+        let answer = timeout(time, answer).await.map_err(|_| late())?;
+        answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+    }
+}

@@ -1,0 +1,52 @@
+//! Keeps to the `Retry-After` of a server that is overloaded.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use http::{HeaderMap, StatusCode};
+
+use crate::clock::Time;
+
+const SHORTEST: Duration = Duration::from_secs(1);
+
+/// A wrong header must not stop all locks for longer.
+const LONGEST: Duration = Duration::from_secs(60);
+
+/// Until when all requests pause, in nanoseconds.
+#[derive(Default)]
+pub(super) struct Throttle(AtomicU64);
+
+impl Throttle {
+    pub(super) fn pause(&self) -> Duration {
+        Time::from_nanos(self.0.load(Ordering::Relaxed)).saturating_since(Time::now())
+    }
+
+    pub(super) fn note(&self, status: StatusCode, headers: &HeaderMap) {
+        let header = headers.get("retry-after").and_then(|header| header.to_str().ok());
+        let is_throttled =
+            status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE && header.is_some();
+        if is_throttled {
+            // The jitter keeps processes from returning all at once.
+            let pause = retry_after(header.unwrap_or_default(), SystemTime::now()).mul_f64(1.0 + fastrand::f64() / 8.0);
+            self.0.fetch_max(Time::now().saturating_add(pause).as_nanos(), Ordering::Relaxed);
+        }
+    }
+}
+
+fn retry_after(header: &str, now: SystemTime) -> Duration {
+    let date = || httpdate::parse_http_date(header).ok()?.duration_since(now).ok();
+    let pause = header.trim().parse().ok().map(Duration::from_secs).or_else(date);
+    pause.unwrap_or_default().clamp(SHORTEST, LONGEST)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_header_has_seconds_or_a_date() {
+        for (header, seconds) in [("8", 8), ("Thu, 01 Jan 1970 00:00:20 GMT", 20), ("", 1), ("-1", 1), ("86400", 60)] {
+            assert_eq!(retry_after(header, SystemTime::UNIX_EPOCH).as_secs(), seconds, "{header}");
+        }
+    }
+}
