@@ -117,6 +117,16 @@ pub(crate) trait Servers: Sync {
     /// The proxies between lock managers and servers. The fixture's own requests bypass them.
     fn proxies(&self) -> Vec<&Proxy>;
 
+    /// How many connections of clients the servers have.
+    async fn connections(&self) -> usize {
+        self.proxies().iter().map(|proxy| proxy.open_connections()).sum()
+    }
+
+    /// Makes every request for a key wait, if the store can do that, until the result is dropped.
+    async fn block(&self, _namespace: &str, _key: &str) -> Box<dyn Send> {
+        Box::new(())
+    }
+
     fn freeze(&self);
 
     fn thaw(&self);

@@ -59,6 +59,7 @@ mod idempotent;
 mod on_drop;
 mod runtimes;
 mod outages;
+mod bystanders;
 mod status;
 mod revoke;
 pub(crate) mod leader;
@@ -84,6 +85,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         on_drop::TESTS,
         runtimes::TESTS,
         outages::TESTS,
+        bystanders::TESTS,
         status::TESTS,
         revoke::TESTS,
         leader::TESTS,

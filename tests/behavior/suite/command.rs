@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Output, Stdio};
+use std::sync::Once;
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -12,8 +13,18 @@ use super::*;
 tests![run_show_and_revoke(Url), run_once_and_forget(Url, Results), permits(Url, Shared), migrate_and_doctor(Url)];
 
 fn distlock(cx: &Context, line: &str) -> Command {
+    static BUILT: Once = Once::new();
     let binary = std::env::current_exe().unwrap().with_file_name("../distlock");
-    assert!(is_up_to_date(&binary), "the command is missing or outdated; run `cargo build -p distlock-cli`");
+    BUILT.call_once(|| {
+        let mut build = std::process::Command::new(env!("CARGO"));
+        build.args(["build", "--quiet", "--workspace", "--all-features", "--bin", "distlock"]);
+        // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
+        let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours) {
+            build.env_remove(name);
+        }
+        assert!(is_up_to_date(&binary) || build.status().unwrap().success(), "the command can't be built");
+    });
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let mut command = Command::new(binary);
     command.env("DISTLOCK_URL", url).envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
