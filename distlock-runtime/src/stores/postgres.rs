@@ -11,6 +11,7 @@ mod queries;
 mod answers;
 mod owner;
 mod group_commit;
+mod renewals;
 mod pools;
 mod pool;
 mod batch;

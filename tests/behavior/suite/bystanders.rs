@@ -173,7 +173,7 @@ async fn blocked_key(cx: &Context) {
 async fn slow_store_is_not_down(cx: &Context) {
     const LEADER_TTL: Duration = Duration::from_secs(15);
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
-    let defaults = || prefix.iter().fold(LockManager::builder().url(&url), |builder, prefix| builder.prefix(prefix));
+    let defaults = || prefix.iter().fold(LockManager::builder().url(&url), distlock::LockManagerBuilder::prefix);
     let connect = async || loop {
         // A slow machine adds to the delay, so each step may need several tries.
         if let Ok(locks) = defaults().build().await {
@@ -183,7 +183,12 @@ async fn slow_store_is_not_down(cx: &Context) {
     let lead = async |locks: &LockManager, key| hold(locks.lock(key).ttl(LEADER_TTL).wait(LONG)).await;
     let locks = connect().await;
     let impatient = cx.impatient().await;
-    let leaders: [LockGuard; 2] = [lead(&locks, "a").await, lead(&impatient, "b").await];
+    let mut leaders: Vec<LockGuard> = vec![lead(&impatient, "impatient".to_owned()).await];
+    for key in 0..15 {
+        leaders.push(lead(&locks, key.to_string()).await);
+        // Each lock is renewed at a time of its own.
+        sleep(SECOND / 3).await;
+    }
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Replies, Duration::from_millis(1_200));
     }

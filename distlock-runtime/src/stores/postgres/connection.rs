@@ -56,6 +56,8 @@ pub(super) struct Connection {
     statement_timeout: Option<Duration>,
     /// Whether there is a request without an answer.
     is_busy: AtomicBool,
+    /// Whether the last query saves a result. To terminate its backend would show that result before a synchronous standby has it.
+    is_saving: AtomicBool,
     health: Arc<Health>,
     /// The count of timeouts at the last answer or ping over this connection.
     survived: AtomicU64,
@@ -85,6 +87,7 @@ impl Connection {
             session: None,
             statement_timeout: None,
             is_busy: AtomicBool::new(false),
+            is_saving: AtomicBool::new(false),
             survived: health.timeouts.load(Ordering::Relaxed).into(),
             health,
             ping: Mutex::default(),
@@ -97,9 +100,12 @@ impl Connection {
         check(&row, address, is_direct)?;
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4)).ok().filter(|time| !time.is_zero());
         if is_direct {
-            let set =
+            let settings =
                 format!("SET default_transaction_isolation = 'read committed'; {}", for_stalled_client("SESSION"));
-            join(connection.client.batch_execute(&set), connection.terminate_abandoned()).await.0.map_err(explained)?;
+            join(connection.client.batch_execute(&settings), connection.terminate_abandoned())
+                .await
+                .0
+                .map_err(explained)?;
             let backend = row.get::<_, Option<i64>>(5).map(|start| Backend { pid: row.get(0), start });
             connection.session = Some(Session { backend, prepared: Default::default(), limits: Mutex::default() });
         }
@@ -154,14 +160,15 @@ impl Connection {
         values: &[&(dyn ToSql + Sync)],
         limits: Limits,
     ) -> Result<Vec<Row>, StoreError> {
+        self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
             let Some(session) = &self.session else {
                 let set = limits.commands("LOCAL", self.statement_timeout);
                 let begin = format!("BEGIN; {set}; {}", for_stalled_client("LOCAL"));
                 let commit = self.client.batch_execute("COMMIT");
-                let (begun, rows, committed) =
+                let (started, rows, committed) =
                     join3(self.client.batch_execute(&begin), self.send(query, values), commit).await;
-                return begun.and(rows).and_then(|rows| committed.map(|()| rows));
+                return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
             if locked(&session.limits).replace(limits) == Some(limits) {
                 return self.send(query, values).await;
@@ -235,7 +242,8 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
-        let backend = self.session.as_ref().and_then(|session| session.backend).filter(|_| *self.is_busy.get_mut());
+        let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
+        let backend = self.session.as_ref().and_then(|session| session.backend).filter(|_| is_abandoned);
         locked(&self.health.abandoned).extend(backend.map(|backend| (self.address.clone(), backend)));
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::batch::Batches;
 use super::connection::Connection;
+use super::renewals::Renewals;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::stores::downloads::Downloads;
@@ -30,8 +31,7 @@ pub(super) struct Pool {
     pub(super) returned: Notify,
     pub(super) batches: Batches,
     pub(super) downloads: Downloads,
-    /// The renewals in flight.
-    pub(super) renewals: Gauge,
+    pub(super) renewals: Renewals,
     /// Until when the pool doesn't grow, in nanoseconds.
     backoff: AtomicU64,
     owes_one: AtomicBool,
@@ -67,7 +67,7 @@ impl Pool {
             returned: Notify::new(),
             batches: Batches::default(),
             downloads: Downloads::default(),
-            renewals: Gauge::default(),
+            renewals: Renewals::default(),
             backoff: 0.into(),
             owes_one: false.into(),
             idle: Mutex::default(),

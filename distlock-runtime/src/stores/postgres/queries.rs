@@ -24,6 +24,7 @@ pub(super) struct Query {
     pub(super) types: &'static [Type],
     /// The same for the members of a batch. It returns one row for each, with its `ordinality`.
     pub(super) batched: Option<Arc<Query>>,
+    pub(super) saves_results: bool,
 }
 
 impl Query {
@@ -34,7 +35,13 @@ impl Query {
             text: in_schema(&with_answer(&code.join(" "), SHORT_RESULT), schema),
             types,
             batched: None,
+            saves_results: false,
         }
+    }
+
+    fn saving(self) -> Query {
+        let batched = self.batched.and_then(Arc::into_inner).map(|batched| Arc::new(batched.saving()));
+        Query { batched, saves_results: true, ..self }
     }
 }
 
@@ -93,14 +100,15 @@ impl Queries {
             acquire,
             ask,
             release,
-            release_saving,
+            release_saving: release_saving.saving(),
             download,
             renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
                 "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                  ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END",
                 &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG],
-            ),
+            )
+            .saving(),
             release_several: query(&release_several, &[TEXTS, TEXTS, Type::BOOL_ARRAY]),
             fence: query(
                 "UPDATE public.distlock_locks SET fence = public.distlock_fence(fence) \

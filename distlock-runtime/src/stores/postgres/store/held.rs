@@ -14,6 +14,7 @@ use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
+use crate::stores::postgres::renewals::Renewal;
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -31,17 +32,15 @@ impl PostgresStore {
 
     /// A row that another transaction has locked costs the other renewals one `lock_timeout`.
     async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
-        let Some(mut time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
-        let pool = self.pools.pool().ok();
-        let _counted = pool.as_ref().map(|pool| pool.renewals.count());
-        if pool.is_some_and(|pool| pool.renewals.get() > 1) {
-            // If all connections are dead, one has to be given up in time, for the ping that finds out.
-            time = (time / 2).min(self.pools.target.connect_timeout);
-        }
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
         let renewing = async {
+            let mut renewed = self.pools.renew_with_others(&self.queries.renew, renewal(&locks), time).await;
+            if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
+                renewed = self.pools.renew_alone(&self.queries.renew, &renewal(&locks), time).await;
+            }
             loop {
-                let error = match self.renew_all(&locks, time).await {
-                    Err(error) if is_lock_timeout(&error) && locks.len() > 1 => error,
+                let error = match renewed {
+                    Err(error) if is_lock_timeout(&error) => error,
                     renewed => return renewed,
                 };
                 let (keys, tokens) = keys_and_tokens(&locks);
@@ -55,6 +54,7 @@ impl PostgresStore {
                 {
                     answer(index, Err(error.copy()));
                 }
+                renewed = self.pools.renew_alone(&self.queries.renew, &renewal(&locks), time).await;
             }
         };
         let renewed = within(time, renewing).await;
@@ -67,16 +67,6 @@ impl PostgresStore {
             };
             answer(index, renewed);
         }
-    }
-
-    /// Returns the places of the renewed locks, counted from 1, and the negative places of the revoked ones.
-    async fn renew_all(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Result<HashSet<i64>, StoreError> {
-        let (keys, tokens) = keys_and_tokens(locks);
-        let ttls: Vec<i64> = locks.iter().map(|(_, lock)| millis(lock.ttl)).collect();
-        let shared = locks.iter().any(|(_, lock)| lock.mode.is_shared());
-        let values: [&(dyn ToSql + Sync); 4] = [&keys, &tokens, &ttls, &shared];
-        let rows = self.pools.query(Purpose::Renewal, &self.queries.renew, &values, time).await?;
-        column(&rows).map(HashSet::from_iter)
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
@@ -121,6 +111,15 @@ impl PostgresStore {
         let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
         let rows = self.pools.query_once(&self.queries.release_several, &values, Value::default, time).await?;
         Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
+    }
+}
+
+fn renewal(locks: &[(usize, &Lock<'_>)]) -> Renewal {
+    Renewal {
+        keys: locks.iter().map(|(_, lock)| lock.key.to_owned()).collect(),
+        tokens: locks.iter().map(|(_, lock)| lock.token.to_owned()).collect(),
+        ttls: locks.iter().map(|(_, lock)| millis(lock.ttl)).collect(),
+        has_shared_locks: locks.iter().any(|(_, lock)| lock.mode.is_shared()),
     }
 }
 
