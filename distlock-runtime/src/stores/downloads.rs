@@ -2,8 +2,8 @@
 //!
 //! No answer to an acquisition contains a long result. It only says that there is one, and a second request reads it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,14 +13,23 @@ use crate::store::StoreError;
 
 const MOST_BYTES: u32 = 1 << 20;
 
-pub(crate) struct Downloads {
-    bytes: Mutex<Arc<Semaphore>>,
-    completed: AtomicU64,
+/// A read that times out does so before those that wait for it.
+const MARGIN: Duration = Duration::from_millis(100);
+
+pub(crate) struct Downloads(Mutex<State>);
+
+#[derive(Clone)]
+struct State {
+    bytes: Arc<Semaphore>,
+    completed: u64,
+    failed: u64,
+    /// The timeout of the last read that was admitted.
+    timeout: Duration,
 }
 
 impl Default for Downloads {
     fn default() -> Downloads {
-        Downloads { bytes: Mutex::new(all_bytes()), completed: AtomicU64::new(0) }
+        Downloads(Mutex::new(State { bytes: all_bytes(), completed: 0, failed: 0, timeout: Duration::ZERO }))
     }
 }
 
@@ -32,27 +41,47 @@ impl Downloads {
         time: Duration,
         read: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        let _permit = self.admit(u32::try_from(bytes).unwrap_or(MOST_BYTES).min(MOST_BYTES), time).await;
-        let answer = read.await.map_err(StoreError::nothing_done)?;
-        self.completed.fetch_add(1, Ordering::Relaxed);
-        Ok(answer)
+        let _permit = loop {
+            if let Some(permit) = self.admit(u32::try_from(bytes).unwrap_or(MOST_BYTES).min(MOST_BYTES), time).await? {
+                break permit;
+            }
+        };
+        self.state().timeout = time;
+        let answer = read.await;
+        if answer.is_ok() {
+            self.state().completed += 1;
+        } else {
+            self.state().failed += 1;
+        }
+        answer.map_err(StoreError::nothing_done)
     }
 
-    /// If no read completes for `time`, the store is down, or the permits belong to futures that nobody polls. Then the queue is
-    /// replaced, and those in it go on without a permit.
-    async fn admit(&self, bytes: u32, time: Duration) -> Option<OwnedSemaphorePermit> {
-        let queue = self.bytes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut turn = std::pin::pin!(queue.clone().acquire_many_owned(bytes));
+    /// Waits for as long as reads complete. If none even fails, the permits belong to futures that nobody polls. Then the queue is replaced,
+    /// and all in it get `None`.
+    async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>, StoreError> {
+        let queue = self.state().bytes.clone();
+        let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
         loop {
-            let completed = self.completed.load(Ordering::Relaxed);
-            if let Ok(permit) = timeout(time, turn.as_mut()).await {
-                return permit.ok();
+            let before = self.state().clone();
+            if let Ok(permit) = timeout(time.max(before.timeout) + MARGIN, turn.as_mut()).await {
+                return Ok(permit.ok());
             }
-            if self.completed.load(Ordering::Relaxed) == completed {
-                *self.bytes.lock().unwrap_or_else(PoisonError::into_inner) = all_bytes();
-                queue.close();
+            let mut state = self.state();
+            if state.completed > before.completed || queue.is_closed() {
+                continue;
             }
+            if state.failed > before.failed {
+                return Err(StoreError::transient(
+                    "the reads of other saved results fail, and this one waits for them",
+                ));
+            }
+            state.bytes = all_bytes();
+            queue.close();
         }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,6 +122,24 @@ mod tests {
         for _ in 0..2 {
             read(&downloads, 1 << 20).await.unwrap();
         }
-        assert_eq!(begin.elapsed(), 5 * SECOND);
+        assert_eq!(begin.elapsed(), 5 * SECOND + MARGIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_short_timeout_lifts_no_limit() {
+        let downloads = Downloads::default();
+        let begin = Instant::now();
+        let others = try_join_all((0..10).map(|_| read(&downloads, 1 << 20)));
+        tokio::try_join!(others, downloads.run(1 << 20, SECOND / 3, async { Ok(()) })).unwrap();
+        assert_eq!(begin.elapsed(), 10 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_queue_fails_with_a_silent_store() {
+        let downloads = Downloads::default();
+        let begin = Instant::now();
+        let silent = || async { sleep(SECOND).map(|()| Err::<(), _>(StoreError::unanswered("silent"))).await };
+        futures_util::future::join_all((0..10).map(|_| downloads.run(1 << 20, SECOND, silent()))).await;
+        assert_eq!(begin.elapsed(), 2 * SECOND);
     }
 }
