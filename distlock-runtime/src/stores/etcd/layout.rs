@@ -49,8 +49,13 @@ impl Layout {
         Range::of(format!("{}%results/{key}", self.prefix))
     }
 
+    /// Stands beside a long result, because etcd tells no length without the value.
+    pub(super) fn long_mark(&self, key: &str) -> Range {
+        Range::of(format!("{}%long/{key}", self.prefix))
+    }
+
     pub(super) fn is_result(&self, name: &str) -> bool {
-        name.strip_prefix(&self.prefix).is_some_and(|name| name.starts_with("%results/"))
+        name.strip_prefix(&self.prefix).is_some_and(|name| name.starts_with("%results/") || name.starts_with("%long/"))
     }
 
     pub(super) fn base(&self) -> Range {

@@ -262,9 +262,9 @@ impl TxnAnswer {
         self.answers.get_mut(index).and_then(|answer| answer.range.take()).unwrap_or_default().kvs
     }
 
-    /// The answer of the first operation, if that is a transaction.
-    pub(super) fn take_nested(&mut self) -> TxnAnswer {
-        self.answers.first_mut().and_then(|answer| answer.txn.take()).unwrap_or_default()
+    /// The answer of an operation, if that is a transaction.
+    pub(super) fn take_nested(&mut self, index: usize) -> TxnAnswer {
+        self.answers.get_mut(index).and_then(|answer| answer.txn.take()).unwrap_or_default()
     }
 
     pub(super) fn revision(&self) -> i64 {

@@ -18,7 +18,7 @@ use super::requests::{Requests, put};
 use super::sender::Kind;
 use crate::LockError;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
+use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::http2::STREAM_WINDOW;
 use crate::stores::coordination::link::IoThread;
 use crate::stores::coordination::target::Target;
@@ -47,17 +47,25 @@ impl Etcd {
         self.requests.send(Kind::Other, scope, operations, time).await
     }
 
-    /// The ranges of a view. A shared transaction only tells whether there is a result.
-    fn ranges(&self, lock: &Lock<'_>) -> impl Iterator<Item = Range> {
-        let result = lock.idempotent.then(|| Range { keys_only: true, ..self.layout.result(lock.key) });
-        [self.layout.nodes(lock.key)].into_iter().chain(result)
+    /// The reads of a view. A shared transaction carries only short results, and tells whether there is a long one.
+    fn reads(&self, lock: &Lock<'_>) -> impl Iterator<Item = Op> {
+        let result = lock.idempotent.then(|| {
+            let result = self.layout.result(lock.key);
+            let name = Range { keys_only: true, ..result.clone() };
+            Op::when(vec![self.layout.long_mark(lock.key).has_revision(0)], vec![result.get()], vec![name.get()])
+        });
+        [self.layout.nodes(lock.key).get()].into_iter().chain(result)
     }
 
-    /// Makes a view of the ranges from the operation `first` on.
+    /// Makes a view of the reads from the operation `first` on.
     async fn view(&self, lock: &Lock<'_>, mut answer: TxnAnswer, first: usize) -> Reply<View> {
         let mut nodes: Vec<_> = answer.take_range(first).iter().map(node).collect();
         nodes.sort_by_key(|node| node.created);
-        let result = if answer.take_range(first + 1).is_empty() { None } else { Box::pin(self.download(lock)).await? };
+        let mut found = answer.take_nested(first + 1);
+        let result = match found.take_range(0).pop() {
+            Some(_) if !found.succeeded => Box::pin(self.download(lock)).await?,
+            short => short,
+        };
         let result = result.map(|result| String::from_utf8_lossy(&result.value).into_owned());
         Ok(View { nodes, result, container: None })
     }
@@ -72,11 +80,13 @@ impl Etcd {
     /// Changes a node that is still at its revision, and saves the lock's result. Returns the new revision.
     async fn change(&self, kind: Kind, lock: &Lock<'_>, node: &Node, change: Op) -> Reply<Option<i64>> {
         let save = lock.save.map(|save| put(self.layout.result(lock.key).key, save.result.to_owned(), save.keep));
+        let long = lock.save.filter(|save| save.result.len() > SHORT_RESULT);
+        let mark = long.map(|save| put(self.layout.long_mark(lock.key).key, String::new(), save.keep));
         let scope = if save.is_some() { Scope::key(lock.key) } else { Scope::node(lock.key, &node.name) };
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
-        let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).collect(), Vec::new());
+        let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).chain(mark).collect(), Vec::new());
         let mut answer = self.requests.send(kind, scope, vec![txn], lock.timeout).await?;
-        Ok(answer.take_nested().succeeded.then(|| answer.revision()))
+        Ok(answer.take_nested(0).succeeded.then(|| answer.revision()))
     }
 }
 
@@ -101,16 +111,18 @@ impl Service for Etcd {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let reads = self.ranges(lock).map(Range::get).collect();
+        let reads = self.reads(lock).collect();
         self.view(lock, self.send(Scope::read(lock.key), reads, lock.timeout).await?, 0).await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let name = self.layout.node(lock.key, 0);
-        let (is_free, reads) = self.ranges(lock).map(|range| (range.clone().has_revision(0), range.get())).unzip();
-        let txn = Op::when(is_free, vec![put(name.clone(), entry.encode(), entry.ttl)], reads);
+        let result = lock.idempotent.then(|| self.layout.result(lock.key));
+        let is_free = [self.layout.nodes(lock.key)].into_iter().chain(result).map(|range| range.has_revision(0));
+        let txn =
+            Op::when(is_free.collect(), vec![put(name.clone(), entry.encode(), entry.ttl)], self.reads(lock).collect());
         let mut answer = self.send(Scope::new_node(lock.key), vec![txn], lock.timeout).await?;
-        Ok(match (answer.take_nested(), answer.revision()) {
+        Ok(match (answer.take_nested(0), answer.revision()) {
             (TxnAnswer { succeeded: true, .. }, revision) => {
                 First::Created(Node::new(name, entry.clone(), revision, revision))
             }
@@ -125,9 +137,9 @@ impl Service for Etcd {
             vec![put(name, entry.encode(), entry.ttl)],
             Vec::new(),
         );
-        let operations = [create].into_iter().chain(self.ranges(lock).map(Range::get)).collect();
+        let operations = [create].into_iter().chain(self.reads(lock)).collect();
         let mut answer = self.send(Scope::new_node(lock.key), operations, lock.timeout).await?;
-        let is_created = answer.take_nested().succeeded;
+        let is_created = answer.take_nested(0).succeeded;
         Ok((is_created, self.view(lock, answer, 1).await.map_err(StoreError::after_unanswered)?))
     }
 
@@ -152,12 +164,13 @@ impl Service for Etcd {
         let (scope, write) = (Scope::key(&base.key), Op::put(base.key.clone(), new.value.to_string(), 0));
         let unchanged = base.has_revision(old.map_or(0, |old| revision(&old.version)));
         let txn = Op::when(vec![unchanged], vec![write], Vec::new());
-        Ok(self.send(scope, vec![txn], time).await?.take_nested().succeeded)
+        Ok(self.send(scope, vec![txn], time).await?.take_nested(0).succeeded)
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let answer = self.send(Scope::key(lock.key), vec![self.layout.result(lock.key).delete()], lock.timeout).await?;
-        Ok(answer.answers.iter().flat_map(|answer| &answer.delete).any(|deleted| deleted.count > 0))
+        let deletes = vec![self.layout.result(lock.key).delete(), self.layout.long_mark(lock.key).delete()];
+        let answer = self.send(Scope::key(lock.key), deletes, lock.timeout).await?;
+        Ok(answer.answers.iter().take(1).flat_map(|answer| &answer.delete).any(|deleted| deleted.count > 0))
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
