@@ -176,7 +176,8 @@ impl LockGuard {
         }
     }
 
-    /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, the result can't wait.
+    /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, or in a shutdown, the result
+    /// can't wait.
     async fn release_in_turn(&mut self, lane: Lane, how: Release) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -184,7 +185,7 @@ impl LockGuard {
         let mut _permit = None;
         while let Some(spare) = self.lease.remaining().checked_sub(request.terms.ttl / 3) {
             let until = Time::now().saturating_add(spare + Duration::from_millis(1));
-            if let Some(admitted) = engine.until(until, admitted.as_mut()).await.transpose() {
+            if let Some(admitted) = engine.until_or_closed(until, admitted.as_mut()).await.transpose() {
                 _permit = Some(admitted);
                 break;
             }

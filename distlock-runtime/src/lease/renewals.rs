@@ -103,7 +103,7 @@ impl Renewals {
             let keys: Vec<_> = self.unanswered().flat_map(|renewal| renewal.lease.request().keys.iter()).collect();
             let Some(key) = fastrand::choice(keys) else { return pending().await };
             let sent = Time::now();
-            let lock = Lock { timeout, is_for_renewal: true, ..Lock::new(key.as_str(), "", Duration::ZERO) };
+            let lock = Lock { timeout, is_of_holder: true, ..Lock::new(key.as_str(), "", Duration::ZERO) };
             let Err(error) = self.shared.store.ping(lock).await else {
                 // The renewal may need one more round trip than the ping.
                 let round_trip = Time::now().saturating_since(sent).min(timeout);

@@ -123,7 +123,8 @@ async fn wait(
         }
     };
     let on_outage = |outage: &Outage| drop(queue.upgrade().inspect(|queue| queue.failed(&outage.error)));
-    let waiting = store.wait(Lock { allows_any_order: true, ..*locks.first()? }, &report)?;
+    let was_ours = queue.upgrade().is_some_and(|queue| queue.was_ours());
+    let waiting = store.wait(Lock { allows_any_order: true, was_ours, ..*locks.first()? }, &report)?;
     // From its first poll on, the store may know of the caller.
     let waiting = pin!(async {
         asked.store(NOT_ADMITTED + 1, Ordering::Release);

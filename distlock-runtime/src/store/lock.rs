@@ -34,12 +34,15 @@ pub struct Lock<'a> {
     pub save: Option<Save<'a>>,
     /// When the caller asked for the lock, in milliseconds since 1970, or 0. It stays the same while a request may have set the lock.
     pub(crate) asked_at: u64,
-    /// Whether this is a ping beside a renewal that is late.
-    #[cfg_attr(not(feature = "zookeeper"), allow(dead_code))]
-    pub(crate) is_for_renewal: bool,
+    /// Whether this ping or read serves a renewal or a release.
+    #[cfg_attr(not(any(feature = "zookeeper", feature = "kubernetes")), allow(dead_code))]
+    pub(crate) is_of_holder: bool,
     /// Whether [`Store::wait`](super::Store::wait) may do without a queue, and grant the lock in any order.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) allows_any_order: bool,
+    /// Whether this process has just released the lock. Without a queue, it would always be the first to ask again.
+    #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
+    pub(crate) was_ours: bool,
 }
 
 /// The result of a call, to be saved under the key of its lock.
@@ -71,8 +74,9 @@ impl<'a> Lock<'a> {
             idempotent: false,
             save: None,
             asked_at: 0,
-            is_for_renewal: false,
+            is_of_holder: false,
             allows_any_order: false,
+            was_ours: false,
         }
     }
 }

@@ -35,8 +35,8 @@ async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Valu
 /// Each rule has its verbs, and the names of its Leases if it isn't for all.
 async fn set_role(cluster: &Kubernetes, namespace: &str, rules: &[(&[&str], &[&str])]) {
     let path = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/distlock");
-    let rule = |(verbs, names): &(&[&str], &[&str])| json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs, "resourceNames": names });
-    let role = json!({ "metadata": { "name": "distlock" }, "rules": rules.iter().map(rule).collect::<Vec<_>>() });
+    let grant = |(verbs, names): &(&[&str], &[&str])| json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs, "resourceNames": names });
+    let role = json!({ "metadata": { "name": "distlock" }, "rules": rules.iter().map(grant).collect::<Vec<_>>() });
     cluster.request("PUT", &path, Some(role)).await.unwrap();
 }
 

@@ -97,7 +97,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     pub(super) async fn nodes_of(&self, lock: &Lock<'_>) -> Reply<Vec<Node>> {
-        let view = self.service.read(&Lock { idempotent: false, ..*lock }).await?;
+        let view = self.service.read(&Lock { idempotent: false, is_of_holder: true, ..*lock }).await?;
         Ok(view.nodes.into_iter().filter(|node| node.entry.is_of(lock)).collect())
     }
 

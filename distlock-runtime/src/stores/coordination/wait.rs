@@ -22,6 +22,9 @@ const WAITERS_PER_SECOND: u64 = 150;
 /// The pause after a transient error, in milliseconds.
 const AFTER_ERROR: std::ops::Range<u64> = 50..150;
 
+/// The pause in which the callers of other processes can take a lock without a queue, in milliseconds.
+const FOR_OTHERS: std::ops::Range<u64> = 25..75;
+
 /// The pause after a watch has broken. Without a watch, the caller polls at this interval.
 const POLL: Duration = Duration::from_millis(300);
 
@@ -32,6 +35,9 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn wait_for(&self, lock: &Lock<'_>, report: OnWaitEvent<'_>) -> Reply<Acquired> {
         let lock = &Lock { asked_before: true, ..*lock };
         let (wakeup, _counted) = (Arc::new(Notify::new()), self.waiters.count());
+        if !S::HAS_QUEUE && lock.was_ours {
+            sleep(Duration::from_millis(fastrand::u64(FOR_OTHERS))).await;
+        }
         let watching = async {
             loop {
                 self.service.watch(lock, &wakeup).await;

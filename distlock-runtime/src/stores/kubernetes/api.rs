@@ -54,12 +54,16 @@ pub(super) struct Call {
     method: Method,
     body: Bytes,
     time: Duration,
-    pub(super) is_renewal: bool,
+    is_of_holder: bool,
 }
 
 impl Call {
+    pub(super) fn of_holder(self, is_of_holder: bool) -> Call {
+        Call { is_of_holder, ..self }
+    }
+
     pub(super) fn get(time: Duration) -> Call {
-        Call { method: Method::GET, body: Bytes::new(), time, is_renewal: false }
+        Call { method: Method::GET, body: Bytes::new(), time, is_of_holder: false }
     }
 
     pub(super) fn with_body(method: Method, body: &Value, time: Duration) -> Call {
@@ -145,7 +149,7 @@ impl Api {
         let deadline = Time::now().saturating_add(call.time);
         let mut time = call.time;
         loop {
-            time -= self.keep_to_retry_after(call.is_renewal, time).await?;
+            time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
             let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
             let request = self.request(&connection.client, &call.method, path, time).await?;
             let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
@@ -169,10 +173,10 @@ impl Api {
         }
     }
 
-    /// Pauses, and returns for how long. A renewal can't be put off beyond its lease, so it pauses for at most half of its `time`.
-    async fn keep_to_retry_after(&self, is_renewal: bool, time: Duration) -> Reply<Duration> {
+    /// Pauses, and returns for how long. A holder can't put off its renewal or release, so it pauses for at most half of its `time`.
+    async fn keep_to_retry_after(&self, is_of_holder: bool, time: Duration) -> Reply<Duration> {
         let asked = self.throttle.pause();
-        if asked > time / 2 && !is_renewal {
+        if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
             let text = format!("{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}", self.target);
             return Err(StoreError::transient(text));

@@ -105,7 +105,8 @@ impl Service for Kubernetes {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        Ok(self.view(&format!("/{}", lease::name(lock.key)), Call::get(lock.timeout)).await?.unwrap_or_default())
+        let call = Call::get(lock.timeout).of_holder(lock.is_of_holder);
+        Ok(self.view(&format!("/{}", lease::name(lock.key)), call).await?.unwrap_or_default())
     }
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
@@ -134,17 +135,16 @@ impl Service for Kubernetes {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let mut call = Call::with_body(Method::PATCH, &lease::held(lock.key, entry, &node.version, None), lock.timeout);
-        call.is_renewal = node.entry.token == lock.token;
+        let call = change(Method::PATCH, &lease::held(lock.key, entry, &node.version, None), lock, node);
         Ok(self.view(&format!("/{}", node.name), call).await?.and_then(|mut view| view.nodes.pop()))
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
-        if !node.owns_container {
-            return Ok(self.patch(&node.name, &lease::freed(&node.version), lock.timeout).await?.is_some());
-        }
-        let options = json!({ "preconditions": { "resourceVersion": node.version } });
-        let call = Call::with_body(Method::DELETE, &options, lock.timeout);
+        let call = if node.owns_container {
+            change(Method::DELETE, &json!({ "preconditions": { "resourceVersion": node.version } }), lock, node)
+        } else {
+            change(Method::PATCH, &lease::freed(&node.version), lock, node)
+        };
         Ok(self.0.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
@@ -205,6 +205,10 @@ impl Service for Kubernetes {
             sleep(MAINTENANCE).await;
         }
     }
+}
+
+fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
+    Call::with_body(method, body, lock.timeout).of_holder(node.entry.token == lock.token)
 }
 
 impl fmt::Debug for Kubernetes {

@@ -138,7 +138,7 @@ impl Service for ZooKeeper {
             Ok(writer.commit().await.map(drop)?)
         };
         let answer = send(&connection, lock.timeout, check).await;
-        if answer.is_err() && lock.is_for_renewal && connection.is_silent_for(lock.timeout) {
+        if answer.is_err() && lock.is_of_holder && connection.is_silent_for(lock.timeout) {
             connection.retire();
         }
         answer

@@ -1,4 +1,4 @@
-//! The load on the API server. Its metrics count the requests of each FlowSchema, and each namespace gets one.
+//! The load on the API server. Its metrics count the requests of each `FlowSchema`, and each namespace gets one.
 
 use futures_util::future::join_all;
 
