@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::api::Api;
+use self::rights::Rights;
 use self::service::Kubernetes;
 use super::coordination::target::{Host, Parsed, Target};
 use super::coordination::{CoordinatedStore, Settings};
@@ -28,7 +29,7 @@ struct Cluster {
 /// Makes a store. Nothing is sent before the store is used.
 pub(crate) fn open(url: &str, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
     let cluster = read(url, settings, Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
-    Ok(Arc::new(CoordinatedStore::new(Kubernetes(Api::new(cluster)?))))
+    Ok(Arc::new(CoordinatedStore::new(Kubernetes(Api::new(cluster)?, Rights::default()))))
 }
 
 /// With an explicit server, nothing of the pod is used: its token must not reach another cluster.

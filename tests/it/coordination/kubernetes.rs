@@ -175,6 +175,9 @@ async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
     release(hold(locks.lock("job")).await).await;
     let error = locks.lock("job").fencing_token(true).acquire().await.unwrap_err();
     assert!(error.to_string().contains("need the Lease `distlock-tokens`"), "{error}");
+    let error = locks.lock("other").acquire().await.unwrap_err();
+    assert!(error.to_string().contains("the Lease `other`"), "{error}");
+    assert_eq!(lease(cluster, "named", "other").await, None);
 }
 
 /// Some clusters have the time in nanoseconds as their `resourceVersion`. After a restart, etcd goes on from its last compaction.

@@ -12,7 +12,8 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::api::{Api, Call, Found};
-use super::{lease, rights};
+use super::lease;
+use super::rights::Rights;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
@@ -27,7 +28,7 @@ const POLL: Duration = Duration::from_secs(2);
 /// After this many reads, a caller whose Role has no `watch` asks for one again.
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
-pub(super) struct Kubernetes(pub(super) Api);
+pub(super) struct Kubernetes(pub(super) Api, pub(super) Rights);
 
 impl Kubernetes {
     async fn create(&self, lease: &Value, time: Duration) -> Reply<Option<View>> {
@@ -95,7 +96,7 @@ impl Service for Kubernetes {
     async fn connect(&self) -> Reply<()> {
         self.0.connect().await?;
         self.ping(&Lock { timeout: self.0.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
-        rights::check(&self.0).await
+        self.1.read(&self.0, None).await
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.
@@ -111,6 +112,7 @@ impl Service for Kubernetes {
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
+        self.1.check(&self.0, &lease::name(lock.key)).await?;
         if !lock.asked_before
             && let Some(mut view) = self.create(&lease::created(lock.key, entry), lock.timeout).await?
             && let Some(node) = view.nodes.pop()
