@@ -61,10 +61,12 @@ impl<S: Service> CoordinatedStore<S> {
 
     async fn next_base(&self, revision: Option<i64>, lock: &Lock<'_>) -> Reply<Base> {
         let mut turn = None;
+        // The clock is read once. On a slow store, callers would otherwise outbid each other in every round.
+        let now = unix_micros().into();
         for _ in 0..ROUNDS {
             let stored = self.service.base(lock.timeout).await?;
             let old = stored.as_ref().map(|stored| stored.base);
-            let new = next(old, revision, unix_micros().into(), S::HAS_COUNTER).ok_or_else(used_up)?;
+            let new = next(old, revision, now, S::HAS_COUNTER).ok_or_else(used_up)?;
             if old == Some(new) || self.service.set_base(stored.as_ref(), new, lock.timeout).await? {
                 return Ok(new);
             }

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -38,15 +39,16 @@ impl Session {
         let liveness = Mutex::new(Liveness::new(connect_sent, client.session_timeout()));
         let session = Session { client, runtime: Handle::current(), has_login, liveness, clock: Mutex::default() };
         let (client, results) = (&session.client, layout.results());
-        let written = match client.set_data(&results, &[], None).await {
-            Err(Error::NoNode) => {
+        let write = || join(client.set_data(&results, &[], None), session.try_ephemeral(&results));
+        let (written, tried) = match write().await {
+            (Err(Error::NoNode), _) => {
                 session.create_root(layout).await?;
-                client.set_data(&results, &[], None).await?
+                write().await
             }
-            written => written?,
+            answers => answers,
         };
-        session.wrote(&written);
-        match session.try_ephemeral(&results).await {
+        session.wrote(&written?);
+        match tried {
             // A follower says so of a local session. Ours is too young to have expired.
             Err(Error::SessionExpired) if Time::now().saturating_since(connect_sent) < client.session_timeout() / 2 => {
                 Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
