@@ -150,7 +150,7 @@ impl Arguments {
 }
 
 /// Reads a key or a prefix. With a stray character it would name another lock, and exclude nobody.
-pub(crate) fn name(text: &str) -> Result<String, &'static str> {
+fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("it is empty; check the variable that it comes from")
     } else if text.contains('\r') {
@@ -165,7 +165,10 @@ pub(crate) fn name(text: &str) -> Result<String, &'static str> {
 }
 
 /// A service may have the empty prefix, so `connect.rs` only warns of that.
-fn prefix(text: &str) -> Result<String, &'static str> {
+pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
+    if text.contains(" #") {
+        return Err("it has a comment, which would be part of the lock's name; move that to a line of its own");
+    }
     if text.is_empty() { Ok(String::new()) } else { name(text) }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use distlock::{LockManager, LockManagerBuilder};
 
-use crate::arguments::{Store, duration, name};
+use crate::arguments::{Store, duration, prefix};
 use crate::failure::{Failure, USAGE, note};
 use crate::variables::{option_or, path_or};
 
@@ -21,7 +21,7 @@ impl Store {
 
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?);
-        if let Some(prefix) = option_or(self.prefix.as_ref(), "DISTLOCK_STORE_PREFIX", name)? {
+        if let Some(prefix) = option_or(self.prefix.as_ref(), "DISTLOCK_STORE_PREFIX", prefix)? {
             if prefix.is_empty() {
                 note("warning: `--store-prefix` is empty, so services with the default prefix `lock:` aren't excluded");
             }

@@ -44,6 +44,7 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
     for (variable, value, option, reason) in [
         ("DISTLOCK_TIMEOUT", "10M", "--timeout 1", "`m` for minutes"),
         ("DISTLOCK_REPLICA_ACKS", "one", "--replica-acks 0", "digit"),
+        ("DISTLOCK_STORE_PREFIX", "\"shop:\" # ours", "--store-prefix a", "comment"),
         ("DISTLOCK_STORE_PREFIX", "billing\r:", "--store-prefix a", "carriage return"),
     ] {
         let Ended { code, stderr, .. } = output(distlock("memory://", "list").env(variable, value)).await;
