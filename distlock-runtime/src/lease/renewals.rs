@@ -76,7 +76,7 @@ impl Renewals {
         if !has_pings {
             return renewing.await;
         }
-        let ping_timeout = (left / 4).min(command_timeout.max(COMMAND_TIMEOUT));
+        let ping_timeout = (timeout / 4).min(command_timeout.max(COMMAND_TIMEOUT));
         let overtaken = pin!(async {
             // A store that works through a large batch is still answering.
             let mut unanswered = usize::MAX;
