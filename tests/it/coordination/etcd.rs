@@ -125,7 +125,8 @@ async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
     let locks = connect(format!("etcd://{}", proxy.address())).await;
     for (times, answer) in (1..).zip([go_away, refuse]) {
         proxy.arm("crossed", 0, Trip::Answer(answer));
-        release(hold(locks.lock("crossed")).await).await;
+        // Unlike an acquisition, this isn't repeated after a broken connection.
+        locks.status("crossed").await.unwrap();
         proxy.tripped(times).await;
     }
 }
