@@ -69,7 +69,7 @@ impl Time {
 pub(crate) fn unix_micros() -> u64 {
     #[cfg(test)]
     if let Some(now) = crate::sim::now() {
-        return now.as_nanos() / 1_000;
+        return (now.as_nanos() / 1_000).saturating_add_signed(crate::sim::here().wall_offset());
     }
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(time.as_micros()).unwrap_or_default()

@@ -5,6 +5,8 @@
 
 mod context;
 mod failures;
+#[cfg(feature = "idempotent")]
+mod jobs;
 mod listener;
 mod mistakes;
 mod revocation;
@@ -19,6 +21,8 @@ use tracing::{debug, error, warn};
 
 pub(crate) use self::context::{CallContext, ShownKeys};
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::jobs::{JobLog, Outcome};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, prefix_ignored, setting_ignored};
@@ -369,7 +373,7 @@ impl Drop for Search<'_> {
 }
 
 /// Runs code of the application. If that panics, this returns the text of the panic.
-pub(crate) fn contained(work: impl FnOnce()) -> Result<(), String> {
+pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("not with a text").to_owned();

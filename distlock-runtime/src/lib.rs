@@ -8,6 +8,8 @@ mod compat;
 pub mod private;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+#[cfg(feature = "idempotent")]
+mod jobs;
 mod manager;
 mod call;
 mod queue;
@@ -44,6 +46,8 @@ pub use compat::backend;
 pub use error::{LockError, LostReason};
 pub use events::{LockEvent, LockEventKind};
 pub use fence::FencingToken;
+#[cfg(feature = "idempotent")]
+pub use jobs::{JobRun, JobStatus, Schedule};
 pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]

@@ -21,6 +21,7 @@ pub struct Options {
     backoff: Option<Backoff>,
     wait: Option<Duration>,
     no_watchdog: bool,
+    min_hold: Option<Duration>,
     max_hold: Option<Duration>,
     on_lost: OnLost,
     release: Option<Release>,
@@ -30,6 +31,7 @@ pub struct Options {
     permits: Option<u32>,
     idempotent: Option<Duration>,
     leads: bool,
+    is_of_job: bool,
 }
 
 /// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or `mode = write`.
@@ -92,6 +94,7 @@ impl Options {
             backoff: None,
             wait: None,
             no_watchdog: false,
+            min_hold: None,
             max_hold: None,
             on_lost: OnLost::Cancel,
             release: None,
@@ -101,6 +104,7 @@ impl Options {
             permits: None,
             idempotent: None,
             leads: false,
+            is_of_job: false,
         }
     }
 
@@ -150,6 +154,13 @@ impl Options {
     #[must_use]
     pub const fn watchdog(mut self, watchdog: bool) -> Options {
         self.no_watchdog = !watchdog;
+        self
+    }
+
+    /// Sets the time before which the lock isn't released.
+    #[must_use]
+    pub const fn min_hold(mut self, min_hold: Duration) -> Options {
+        self.min_hold = Some(min_hold);
         self
     }
 
@@ -203,6 +214,38 @@ impl Options {
         }
     }
 
+    /// The same for the locks of a scheduled job. The job enforces `max_hold` itself, so that is returned apart.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
+        let given = [
+            (self.wait.is_some(), "wait", "a job waits until its next due time; limit that with `start_within`"),
+            (self.retry.is_some(), "retry", "to repeat a failed run, give the schedule `attempts`"),
+            (self.mode == Some(Mode::Read), "mode", "the runs of a job never overlap; leave it out"),
+            (self.permits.is_some(), "permits", "the runs of a job never overlap; leave it out"),
+            (self.min_hold.is_some(), "min_hold", "each due time runs once without it; leave it out"),
+        ];
+        match given.into_iter().find(|(is_given, ..)| *is_given) {
+            Some((_, option, reason)) => Err(invalid(option, reason)),
+            None => Ok((Options { max_hold: None, is_of_job: true, ..self }, self.max_hold)),
+        }
+    }
+
+    fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
+        match self.min_hold {
+            Some(_) if self.idempotent.is_some() => Err(invalid(
+                "min_hold",
+                "an idempotent call already keeps others from repeating its work; leave it out",
+            )),
+            Some(min_hold) if min_hold > ttl / 2 => Err(invalid(
+                "min_hold",
+                format!(
+                    "{min_hold:?}; it may be half of the ttl, which is {ttl:?}, so that it also holds after a crash"
+                ),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn lock_mode(&self) -> Result<LockMode, LockError> {
         let invalid = |option, reason| Err(LockError::InvalidOption { option, reason });
         let mode = match (self.mode, self.permits) {
@@ -231,9 +274,11 @@ impl Options {
     }
 
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Terms, LockError> {
-        // A lock that sets its longest hold and no ttl means the former: the manager's ttl gives way.
-        let ttl = self.ttl.unwrap_or_else(|| self.max_hold.map_or(defaults.ttl, |max_hold| defaults.ttl.min(max_hold)));
+        // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives way.
+        let shortest = self.min_hold.unwrap_or_default().saturating_mul(2).min(Options::MAX_TTL);
+        let ttl = self.ttl.unwrap_or(defaults.ttl.max(shortest).min(self.max_hold.unwrap_or(Duration::MAX)));
         check_ttl(ttl)?;
+        self.check_min_hold(ttl)?;
         if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < ttl) {
             let reason = format!("{max_hold:?}; it must not be below the ttl, which is {ttl:?}");
             return Err(LockError::InvalidOption { option: "max_hold", reason });
@@ -256,11 +301,13 @@ impl Options {
             fencing_token: self.fencing_token,
             reentrant: !self.not_reentrant,
             watchdog: !self.no_watchdog,
+            min_hold: self.min_hold,
             max_hold: self.max_hold,
             on_lost: self.on_lost,
             release: self.release.unwrap_or(defaults.release),
             idempotent: self.idempotent,
             leads: self.leads,
+            is_of_job: self.is_of_job,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })
     }

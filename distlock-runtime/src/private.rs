@@ -1,6 +1,9 @@
 //! What the attribute's expansion calls. Nothing here is for people to use, or to rely on.
 
 #[cfg(feature = "idempotent")]
+mod scheduled;
+
+#[cfg(feature = "idempotent")]
 use std::any::type_name;
 
 pub use std::boxed::Box;
@@ -14,6 +17,10 @@ pub use crate::key::{Key, KeyBuilder, KeyPart};
 pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
+#[cfg(feature = "idempotent")]
+pub use self::scheduled::{JobOutput, Owned, every, schedule};
+#[cfg(feature = "idempotent")]
+pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Prepared};
 pub use crate::call::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 #[cfg(feature = "idempotent")]

@@ -52,6 +52,7 @@ pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition)
         None => find(engine, &acquisition).await,
     };
     end(search, &found);
+    let found = found.inspect(|guard| guard.engine().watchdog.hold_at_least(guard.lease()));
     let found = if makes_a_holder { found.map(LockGuard::counted) } else { found };
     found.map_err(|why| match why {
         NoLock::Failed(error) => error,

@@ -137,6 +137,12 @@ impl Engine {
         Entered { engine: self, lane: Lane::New, waiting: None }
     }
 
+    /// Has a shutdown wait for the calling task, and grant it locks, until the result is dropped.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn finish_work(self: &Arc<Self>) -> Box<dyn Send + Sync> {
+        Box::new((self.guards.count(), self.clone().enter_again()))
+    }
+
     /// Fails if a shutdown refuses the caller.
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;

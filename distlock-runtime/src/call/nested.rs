@@ -125,6 +125,10 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
     if !suits || !request.terms.reentrant {
         return Err(LockError::WouldDeadlock { key: key.to_string() });
     }
+    if request.terms.min_hold.is_some() {
+        let reason = format!("the calling function holds `{key}`, and decides when it is released");
+        return Err(LockError::InvalidOption { option: "min_hold", reason });
+    }
     let saves_here = |request: &Request| request.result_key() == Some(key);
     if saves_here(request) && outer.with_outer().iter().any(|lease| saves_here(lease.request())) {
         let reason =

@@ -225,6 +225,7 @@ fn begin_to_hold(guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) ->
     }
     *part = guard.lease().request().context.holding();
     guard.lease().ensure_held()?;
+    guard.engine().watchdog.hold_at_least(guard.lease());
     Ok(guard)
 }
 

@@ -32,7 +32,7 @@ pub(super) fn found(subject: Reporter<'_>, nested: bool) {
 }
 
 /// The recorder is the application's. If it panics, no lock, call or renewal fails.
-fn record(work: impl FnOnce()) {
+pub(super) fn record(work: impl FnOnce()) {
     static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
     if let Err(panic) = contained(work)
         && !HAS_PANICKED.swap(true, Ordering::Relaxed)

@@ -114,6 +114,16 @@ impl Watchdog {
         lease
     }
 
+    /// Keeps a lease from being released until its `min_hold` has passed, counted from now.
+    pub(crate) fn hold_at_least(&self, lease: &Lease) {
+        let (Some(min_hold), Ok(runtime)) = (lease.request().terms.min_hold, &self.runtime) else { return };
+        let retention = lease.retain();
+        task::spawn_on(runtime, async move {
+            tokio::time::sleep(min_hold).await;
+            drop(retention);
+        });
+    }
+
     /// Stops renewing a lease at `until`, so that its locks are free a ttl later at the latest.
     pub(crate) fn renew_until(&self, lease: &Lease, until: Time) {
         let mut state = self.shared.lock();

@@ -28,9 +28,9 @@ use crate::{Backoff, LockError};
 /// ```
 #[must_use = "nothing is locked until `acquire` or `run` is awaited"]
 pub struct LockRequest {
-    pub(super) engine: Arc<Engine>,
-    pub(super) keys: Vec<String>,
-    pub(super) options: Options,
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) keys: Vec<String>,
+    pub(crate) options: Options,
 }
 
 impl LockRequest {
@@ -82,6 +82,29 @@ impl LockRequest {
     /// Sets whether the lock is renewed while it is held. Default: `true`. Without renewals, the work has to end within the `ttl`.
     pub fn watchdog(self, watchdog: bool) -> Self {
         self.with(|options| options.watchdog(watchdog))
+    }
+
+    /// Keeps the lock for at least this time after the work has begun, also if that fails or is dropped. The call returns without waiting
+    /// for it. With [`permits`](Self::permits) and [`wait`](Self::wait), this is a rate limit over all processes.
+    ///
+    /// It may be half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised as far as needed. An idempotent call can't have
+    /// it, nor can a call inside a function that holds the same key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let remind = || locks.lock("reminder").min_hold(Duration::from_secs(600)).run(async { Ok::<_, LockError>(()) });
+    /// remind().await?;
+    /// assert!(remind().await.is_err_and(|error| error.is_busy()));
+    /// # Ok(()) }
+    /// ```
+    pub fn min_hold(self, min_hold: Duration) -> Self {
+        self.with(|options| options.min_hold(min_hold))
     }
 
     /// Stops the work after this time, even if it isn't finished. Default: no limit. Must not be shorter than [`ttl`](Self::ttl).
@@ -194,7 +217,7 @@ impl LockRequest {
         self
     }
 
-    pub(super) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
+    pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
         let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(Key::new).collect();
         let request = self.engine.request(Keys::new(keys?)?, &self.options, None, identity)?;
         Ok(Prepared { engine: self.engine, acquisition: Acquisition::new(request), lease: None })

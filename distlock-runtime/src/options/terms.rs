@@ -54,12 +54,14 @@ pub(crate) struct Terms {
     pub(crate) fencing_token: bool,
     pub(crate) reentrant: bool,
     pub(crate) watchdog: bool,
+    pub(crate) min_hold: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) on_lost: OnLost,
     pub(crate) release: Release,
     /// For how long the result is kept, if it's saved.
     pub(crate) idempotent: Option<Duration>,
     pub(crate) leads: bool,
+    pub(crate) is_of_job: bool,
     /// Never more than a third of the ttl, so that a lost answer leaves time for another try.
     pub(crate) command_timeout: Duration,
 }
@@ -77,11 +79,13 @@ impl Terms {
             fencing_token: false,
             reentrant: true,
             watchdog: false,
+            min_hold: None,
             max_hold: None,
             on_lost: OnLost::Cancel,
             release: Release::Confirmed,
             idempotent: None,
             leads: false,
+            is_of_job: false,
             command_timeout: Duration::ZERO,
         }
     }

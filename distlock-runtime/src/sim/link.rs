@@ -11,8 +11,8 @@ use super::Process;
 use super::batches::{Batches, Kind};
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError, Unsupported,
-    WaitEvent,
+    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError,
+    Unsupported, WaitEvent,
 };
 use crate::stores::MemoryStore;
 
@@ -228,6 +228,20 @@ impl Store for Link {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
             self.ask(lock.timeout, move |server| server.step(|store| now(store.result(owned.get())))).await?
+        })
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        Box::pin(async move {
+            self.ask(lock.timeout, move |server| server.step(|store| now(store.forget(owned.get())))).await?
+        })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        Box::pin(async move {
+            self.ask(lock.timeout, move |server| server.step(|store| now(store.status(owned.get())))).await?
         })
     }
 

@@ -3,6 +3,7 @@
 mod acquiring;
 mod faulty_stores;
 mod hand_over;
+mod holds;
 mod leaders;
 mod leases;
 mod outages;

@@ -43,6 +43,9 @@ pub struct Lock<'a> {
     /// Whether this process has just released the lock. Without a queue, it would always be the first to ask again.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
+    /// Whether a scheduled job asks. Its results are small and few.
+    #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
+    pub(crate) is_of_job: bool,
 }
 
 /// The result of a call, to be saved under the key of its lock.
@@ -77,6 +80,7 @@ impl<'a> Lock<'a> {
             is_of_holder: false,
             allows_any_order: false,
             was_ours: false,
+            is_of_job: false,
         }
     }
 }

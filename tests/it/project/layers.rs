@@ -6,7 +6,7 @@ use super::tidy::{File, files, none_of};
 
 /// From the top down. A layer may import only what stands below it. So there is no circle among them.
 const LAYERS: &[&str] =
-    &["private", "postgres", "manager", "call", "queue", "lease", "admission", "request", "events", "stores"];
+    &["private", "postgres", "jobs", "manager", "call", "queue", "lease", "admission", "request", "events", "stores"];
 
 /// What everybody may import, from the top down, too.
 const GROUND: &[&str] =

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::store::StoreError;
+use crate::store::{Save, StoreError};
 use crate::stores::coordination::{Container, Entry, Node, Reply, State, View};
 
 /// Marks the Leases that distlock has created. It deletes no others.
@@ -57,6 +57,37 @@ pub(super) fn freed(version: &str) -> Value {
     let metadata =
         json!({ "resourceVersion": version, "annotations": { "distlock/key": null, "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
+}
+
+/// Adds a result to a patch. The Lease then stays until that has expired.
+pub(super) fn saving(mut patch: Value, save: Option<Save<'_>>) -> Value {
+    if let (Some(save), Some(Value::Object(annotations))) = (save, patch.pointer_mut("/metadata/annotations")) {
+        let expires = humantime::format_rfc3339_millis(SystemTime::now() + save.keep);
+        annotations.insert("distlock/result".to_owned(), save.result.into());
+        annotations.insert("distlock/expires".to_owned(), expires.to_string().into());
+    }
+    patch
+}
+
+/// The options of a deletion.
+pub(super) fn unchanged(version: &str) -> Value {
+    json!({ "preconditions": { "resourceVersion": version } })
+}
+
+/// The time of expiry stays, so that the cleaning deletes the Lease.
+pub(super) fn without_result(version: &str) -> Value {
+    let annotations = json!({ "distlock/result": null });
+    json!({ "metadata": { "resourceVersion": version, "annotations": annotations } })
+}
+
+pub(super) fn expires(lease: &Value) -> Option<SystemTime> {
+    humantime::parse_rfc3339(lease.pointer("/metadata/annotations/distlock~1expires")?.as_str()?).ok()
+}
+
+/// A result has expired once both our clock and the server's say so.
+pub(super) fn result(lease: &Value, date: Option<SystemTime>) -> Option<&str> {
+    let has_expired = expires(lease).zip(date).is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
+    lease.pointer("/metadata/annotations/distlock~1result")?.as_str().filter(|_| !has_expired)
 }
 
 fn annotations(key: &str, entry: &Entry) -> Value {
@@ -109,12 +140,12 @@ pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
     let mut uid = DefaultHasher::new();
     text("/metadata/uid").hash(&mut uid);
     // A Lease with a finalizer survives its deletion, and would keep its holder.
-    let has_finalizer = lease.pointer("/metadata/finalizers/0").is_some();
+    let has_to_stay = lease.pointer("/metadata/finalizers/0").is_some() || result(lease, date).is_some();
     let node = Node {
         revision: version.parse().ok(),
         version,
         age: date.and_then(|date| age(lease, date.min(SystemTime::now()))).unwrap_or_default(),
-        owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_finalizer,
+        owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_to_stay,
         ..Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), 0)
     };
     Ok(View { nodes: vec![node], result: None, container })

@@ -15,7 +15,7 @@ use super::api::{Api, Call, Found};
 use super::lease;
 use super::rights::Rights;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, LockMode, StoreError, Unsupported};
+use crate::store::{Finding, Lock, LockMode, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
@@ -44,34 +44,46 @@ impl Kubernetes {
         self.0.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
     }
 
-    /// Deletes the Leases that crashed holders have left.
+    async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
+        self.0.call(&format!("/{}", lease::name(lock.key)), Call::get(lock.timeout).of_holder(lock.is_of_holder)).await
+    }
+
+    /// Deletes the Leases that crashed holders have left, and the free ones whose results have expired.
     async fn delete_expired(&self, time: Duration) -> Reply<()> {
         let (lock, mut next) = (Lock { timeout: time, ..Lock::new("", "", Duration::ZERO) }, Some(String::new()));
         while let Some(cursor) = next {
             let leases;
             (leases, next) = self.page(&format!("{}%3Ddistlock", lease::LABEL), &cursor, time).await?;
-            for node in leases.into_iter().filter_map(|listed| listed.view).flat_map(|view| view.nodes) {
-                if node.entry.state == State::Holds && node.age > node.entry.ttl {
-                    self.remove(&lock, &node).await?;
+            for Found { object, date } in leases {
+                match lease::view(&object, date)?.nodes.pop() {
+                    Some(node) if node.entry.state == State::Holds && node.age > node.entry.ttl => {
+                        self.remove(&lock, &node).await?;
+                    }
+                    None if lease::expires(&object).is_some() && lease::result(&object, date).is_none() => {
+                        self.delete(&object, time).await?;
+                    }
+                    _ => {}
                 }
             }
         }
         Ok(())
     }
 
-    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+    async fn delete(&self, lease: &Value, time: Duration) -> Reply<bool> {
+        let name = lease.pointer("/metadata/name").and_then(Value::as_str).unwrap_or("-");
+        let call = Call::with_body(Method::DELETE, &lease::unchanged(&lease::version(lease)?), time);
+        Ok(self.0.call(&format!("/{name}"), call).await?.is_some())
+    }
+
+    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Found>, Option<String>)> {
         let query =
             format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
         let Some(Found { object, date }) = self.0.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
-        let mut leases = Vec::new();
-        for item in object.get("items").and_then(Value::as_array).into_iter().flatten() {
-            let view = Some(lease::view(item, date)?);
-            leases.extend(lease::key(item).map(|key| Listed { key: key.to_owned(), view }));
-        }
+        let items = object.get("items").and_then(Value::as_array).into_iter().flatten();
         let next = object.pointer("/metadata/continue").and_then(Value::as_str).filter(|next| !next.is_empty());
-        Ok((leases, next.map(str::to_owned)))
+        Ok((items.map(|item| Found { object: item.clone(), date }).collect(), next.map(str::to_owned)))
     }
 }
 
@@ -82,7 +94,7 @@ impl Service for Kubernetes {
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let (option, lacks) = match lock.mode {
-            LockMode::Exclusive if lock.idempotent => ("idempotent", "saves no result"),
+            LockMode::Exclusive if lock.idempotent && !lock.is_of_job => ("idempotent", "saves no result"),
             LockMode::Exclusive => return Ok(()),
             LockMode::Read => ("mode", "has one holder"),
             LockMode::Permits(_) => ("permits", "has one holder"),
@@ -106,8 +118,9 @@ impl Service for Kubernetes {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let call = Call::get(lock.timeout).of_holder(lock.is_of_holder);
-        Ok(self.view(&format!("/{}", lease::name(lock.key)), call).await?.unwrap_or_default())
+        let Some(Found { object, date }) = self.get(lock).await? else { return Ok(View::default()) };
+        let result = lease::result(&object, date).filter(|_| lock.idempotent).map(str::to_owned);
+        Ok(View { result, ..lease::view(&object, date)? })
     }
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
@@ -137,17 +150,33 @@ impl Service for Kubernetes {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let call = change(Method::PATCH, &lease::held(lock.key, entry, &node.version, None), lock, node);
+        let patch = lease::saving(lease::held(lock.key, entry, &node.version, None), lock.save);
+        let call = change(Method::PATCH, &patch, lock, node);
         Ok(self.view(&format!("/{}", node.name), call).await?.and_then(|mut view| view.nodes.pop()))
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
-        let call = if node.owns_container {
-            change(Method::DELETE, &json!({ "preconditions": { "resourceVersion": node.version } }), lock, node)
+        let call = if node.owns_container && lock.save.is_none() {
+            change(Method::DELETE, &lease::unchanged(&node.version), lock, node)
         } else {
-            change(Method::PATCH, &lease::freed(&node.version), lock, node)
+            change(Method::PATCH, &lease::saving(lease::freed(&node.version), lock.save), lock, node)
         };
         Ok(self.0.call(&format!("/{}", node.name), call).await?.is_some())
+    }
+
+    async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
+        let found = self.get(lock).await?.filter(|found| lease::result(&found.object, found.date).is_some());
+        let Some(Found { object, .. }) = found else { return Ok(false) };
+        let patch = lease::without_result(&lease::version(&object)?);
+        let changed = || StoreError::transient("the Lease has changed meanwhile");
+        self.patch(&lease::name(lock.key), &patch, lock.timeout).await?.map(|_| true).ok_or_else(changed)
+    }
+
+    async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
+        // Only a job has results, and its keys say so.
+        let found = if lock.key.contains('@') { self.get(lock).await? } else { None };
+        let found = found.filter(|found| lease::result(&found.object, found.date).is_some());
+        Ok(found.map(|found| SavedResult { expires: lease::expires(&found.object) }))
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
@@ -171,7 +200,12 @@ impl Service for Kubernetes {
     }
 
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
-        self.page("", cursor, time).await
+        let (leases, next) = self.page("", cursor, time).await?;
+        let listed = leases.iter().filter_map(|Found { object, date }| {
+            let key = lease::key(object)?.to_owned();
+            Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
+        });
+        Ok((listed.collect::<Reply<_>>()?, next))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {

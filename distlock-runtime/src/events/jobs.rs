@@ -1,0 +1,80 @@
+//! What scheduled jobs log and count. Times are seconds since 1970.
+
+use tracing::{error, info, warn};
+
+use super::ShownKeys;
+use crate::LockError;
+use crate::text::OneLine;
+
+/// How an attempt has ended.
+pub(crate) enum Outcome {
+    Succeeded { ended: u64 },
+    Failed { ended: u64, error: String },
+    Skipped,
+}
+
+/// Unlike those of locks, these metrics have the key as a label. A process has only as many as it has jobs.
+pub(crate) struct JobLog {
+    key: String,
+}
+
+impl JobLog {
+    pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
+        let log = JobLog { key: OneLine(&shown.in_event(key)).to_string() };
+        // An alert sees a counter rise only if it was there before.
+        for result in ["succeeded", "failed", "skipped"] {
+            log.count(result, 0);
+        }
+        log
+    }
+
+    pub(crate) fn attempt_ended(&self, due: u64, attempt: u32, outcome: &Outcome) {
+        let key = &self.key;
+        match outcome {
+            Outcome::Succeeded { .. } => {
+                info!(target: "distlock", key, due, attempt, "job succeeded");
+                self.count("succeeded", 1);
+            }
+            Outcome::Failed { error, .. } => {
+                error!(target: "distlock", key, due, attempt, error = %OneLine(error), "job failed");
+                self.count("failed", 1);
+            }
+            Outcome::Skipped => {
+                warn!(target: "distlock", key, due, attempt, skipped = 1, "job was skipped, because it couldn't start in time");
+                self.count("skipped", 1);
+            }
+        }
+    }
+
+    pub(crate) fn missed(&self, before: u64, skipped: usize) {
+        if skipped > 0 {
+            let text = "job was skipped, because a run took too long, or no replica could reach the store";
+            warn!(target: "distlock", key = self.key, before, skipped, "{text}");
+            self.count("skipped", skipped as u64);
+        }
+    }
+
+    pub(crate) fn status_not_saved(&self, error: &LockError) {
+        warn!(target: "distlock", key = self.key, kind = error.label(), "the status of a job could not be saved");
+    }
+
+    #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
+    pub(crate) fn last_success(&self, ended: Option<u64>, overdue: Option<u64>) {
+        #[cfg(feature = "metrics")]
+        for (name, time) in [
+            ("distlock_job_last_success_timestamp_seconds", ended),
+            ("distlock_job_overdue_timestamp_seconds", overdue),
+        ] {
+            let Some(time) = time.map(std::time::Duration::from_secs) else { continue };
+            super::meters::record(|| metrics::gauge!(name, "key" => self.key.clone()).set(time));
+        }
+    }
+
+    #[cfg_attr(not(feature = "metrics"), allow(unused_variables, clippy::unused_self))]
+    fn count(&self, result: &'static str, runs: u64) {
+        #[cfg(feature = "metrics")]
+        super::meters::record(|| {
+            metrics::counter!("distlock_job_runs_total", "key" => self.key.clone(), "result" => result).increment(runs);
+        });
+    }
+}

@@ -1,0 +1,157 @@
+//! One attempt at one due time. All replicas ask for it: one runs it, and the others wait to hear its outcome or to take over.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::future::{Either, select};
+
+use super::status::{decode, encode};
+use super::{Job, JobRun, NAME, now, until};
+use crate::clock::Time;
+use crate::events::{Outcome, contained};
+use crate::options::Options;
+use crate::{Lease, LockError, Release};
+
+/// For how long after a run was last seen a replica may take it over. It is well below the time for which an outcome is kept. So a replica
+/// that was paused doesn't repeat a run whose outcome has expired.
+const TAKEOVER: Duration = Duration::from_secs(30 * 60);
+
+/// The longest wait for a run that has outlasted its period.
+const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
+
+const SHORTEST_WAIT: Duration = Duration::from_millis(100);
+
+pub(super) struct Attempt<'a> {
+    job: &'a Job,
+    due: u64,
+    number: u32,
+    next_due: u64,
+    /// Until when this replica may take over, in nanoseconds of its monotonic clock.
+    takeover: AtomicU64,
+}
+
+impl Attempt<'_> {
+    pub(super) fn new(job: &Job, due: u64, number: u32) -> Attempt<'_> {
+        Attempt { job, due, number, next_due: job.schedule.next(due).unwrap_or(u64::MAX), takeover: AtomicU64::new(0) }
+    }
+
+    /// Returns `None` if the store was away until the next due time. The replica that runs next counts this one as skipped.
+    pub(super) async fn outcome<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Option<Outcome>, LockError> {
+        loop {
+            let wait = until(self.next_due).unwrap_or(self.takeover_left().min(LONGEST_WAIT));
+            let wait = wait.clamp(SHORTEST_WAIT, Options::MAX_WAIT);
+            let end_of_wait = Time::now().saturating_add(wait);
+            match self.ask(wait, work).await {
+                Ok(outcome) => return Ok(Some(outcome)),
+                Err(LockError::Busy { .. }) => self.saw_run(end_of_wait),
+                Err(error) => self.job.recover(error).await?,
+            }
+            if self.time_left().is_zero() {
+                return Ok(None);
+            }
+        }
+    }
+
+    async fn ask<F: Future<Output = Result<(), String>>>(
+        &self,
+        wait: Duration,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
+        let Attempt { job, due, number, .. } = *self;
+        // Set if this replica has decided the outcome. A shutdown then waits for the status, too.
+        let decided = OnceLock::new();
+        let decide = async {
+            let outcome = self.run_alone(work).await?;
+            decided.get_or_init(|| job.engine.finish_work());
+            job.log.attempt_ended(due, number, &outcome);
+            Ok::<_, LockError>(encode(&outcome))
+        };
+        let request = if number == 1 { job.lock(due) } else { job.lock(format_args!("{due}/{number}")) };
+        let outcome = decode(&request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await?);
+        if decided.get().is_some() {
+            job.record(due, &outcome).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next replica runs it.
+    async fn run_alone<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
+        let outer = Lease::current().unwrap_or_else(Lease::none);
+        if outer.request().context.attempts() > 1 && !self.time_left().is_zero() {
+            // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
+            self.saw_run(Time::now());
+        }
+        if self.time_to_start().is_zero() {
+            return Ok(Outcome::Skipped);
+        }
+        let has_begun = AtomicBool::new(false);
+        let run = async {
+            has_begun.store(true, Ordering::Relaxed);
+            if self.time_to_start().is_zero() { Ok(Outcome::Skipped) } else { self.run(work).await }
+        };
+        // The outcome is saved without waiting for this release.
+        let request = self.job.own_lock().release(Release::Background);
+        let call = pin!(request.wait(self.time_to_start().clamp(SHORTEST_WAIT, Options::MAX_WAIT)).run(run));
+        let ended = match select(pin!(outer.stopping()), call).await {
+            Either::Left(((), call)) if has_begun.load(Ordering::Relaxed) => call.await,
+            Either::Left(_) => Err(interruption(&outer)),
+            Either::Right((ended, _)) => ended,
+        };
+        ended.or_else(|error| if error.is_busy() { Ok(Outcome::Skipped) } else { Err(error) })
+    }
+
+    async fn run<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
+        let lease = Lease::current().unwrap_or_else(Lease::none);
+        let run =
+            JobRun { due: UNIX_EPOCH + Duration::from_secs(self.due), attempt: self.number, lease: lease.clone() };
+        let mut work = pin!(async { work(run).await });
+        let running = poll_fn(|cx| {
+            self.saw_run(Time::now());
+            contained(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
+        });
+        let ended = match self.job.max_hold {
+            Some(time) => self.job.engine.until(Time::now().saturating_add(time), running).await?,
+            None => Some(running.await),
+        };
+        match ended.unwrap_or_else(|| Err("it was stopped after `max_hold`".to_owned())) {
+            Ok(()) => Ok(Outcome::Succeeded { ended: now() }),
+            Err(_) if lease.is_stopping() => Err(interruption(&lease)),
+            Err(error) => Ok(Outcome::Failed { ended: now(), error }),
+        }
+    }
+
+    fn saw_run(&self, time: Time) {
+        self.takeover.store(time.saturating_add(TAKEOVER).as_nanos(), Ordering::Relaxed);
+    }
+
+    fn takeover_left(&self) -> Duration {
+        Time::from_nanos(self.takeover.load(Ordering::Relaxed)).saturating_since(Time::now())
+    }
+
+    /// For how long this due time matters: until the next one, or for as long as its run may need a takeover.
+    fn time_left(&self) -> Duration {
+        until(self.next_due).unwrap_or_default().max(self.takeover_left())
+    }
+
+    fn time_to_start(&self) -> Duration {
+        let limit = self.job.schedule.start_within.map(|time| until(self.due.saturating_add(time.as_secs())));
+        self.time_left().min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
+    }
+}
+
+fn interruption(lease: &Lease) -> LockError {
+    lease.ensure_held().err().unwrap_or(LockError::ShuttingDown)
+}

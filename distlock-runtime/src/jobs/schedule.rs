@@ -1,0 +1,159 @@
+//! When a job is due. Nothing here reads a clock. Times are seconds since 1970.
+
+use std::fmt;
+use std::iter::successors;
+use std::time::Duration;
+
+#[cfg(feature = "cron")]
+use super::cron::Cron;
+use crate::LockError;
+use crate::error::invalid;
+use crate::options::Options;
+
+const MOST_ATTEMPTS: u32 = 100;
+
+/// The clocks of the replicas may differ by this much, also if the job is due each second.
+const SKEW: Duration = Duration::from_secs(3_600);
+
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+
+/// Says when a job is due, for [`LockRequest::schedule`](crate::LockRequest::schedule).
+#[derive(Clone, Debug)]
+#[must_use = "nothing runs until it is given to `LockRequest::schedule`"]
+pub struct Schedule {
+    times: Times,
+    pub(super) start_within: Option<Duration>,
+    pub(super) attempts: u32,
+}
+
+#[derive(Clone, Debug)]
+enum Times {
+    Every(Duration),
+    #[cfg(feature = "cron")]
+    Cron(Box<Cron>),
+}
+
+impl Schedule {
+    /// Makes a job due at each multiple of `period` since 1970: with an hour, at each full hour of UTC. Range: whole seconds, from 1 s to
+    /// 365 days.
+    pub fn every(period: Duration) -> Schedule {
+        Schedule { times: Times::Every(period), start_within: None, attempts: 1 }
+    }
+
+    /// Makes a job due at the times of a cron expression with five fields, in a time zone such as `Europe/Berlin` or `UTC`. It needs the
+    /// Cargo feature `cron`.
+    ///
+    /// A fixed time that summer time skips is due when the gap ends. One that comes twice is due the first time. An expression with `*` or a
+    /// step in its hour or minute follows real time.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if the expression can't be read or never matches, or the time zone is unknown.
+    #[cfg(feature = "cron")]
+    pub fn cron(expression: &str, tz: &str) -> Result<Schedule, LockError> {
+        Ok(Schedule { times: Times::Cron(Box::new(Cron::new(expression, tz)?)), start_within: None, attempts: 1 })
+    }
+
+    /// Skips a run that can't start within this time after it was due, from 1 s on. That also ends further attempts, and the takeover
+    /// after a crash. By default, a run may start until the next one is due.
+    pub fn start_within(self, start_within: Duration) -> Schedule {
+        Schedule { start_within: Some(start_within), ..self }
+    }
+
+    /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the default, to 100. The pauses double from 10 s
+    /// on, and are shorter if the attempts wouldn't fit otherwise.
+    pub fn attempts(self, attempts: u32) -> Schedule {
+        Schedule { attempts, ..self }
+    }
+
+    pub(super) fn check(&self) -> Result<(), LockError> {
+        let is_period = |period: &Duration| (1..=Options::MAX_KEEP.as_secs()).contains(&period.as_secs());
+        match (&self.times, self.start_within) {
+            (Times::Every(period), _) if !is_period(period) || period.subsec_nanos() > 0 => {
+                Err(invalid("every", format!("{period:?}; it must be whole seconds, from 1 s to 365 days")))
+            }
+            (_, Some(time)) if time.as_secs() == 0 => {
+                Err(invalid("start_within", format!("{time:?}; it must be at least 1 s")))
+            }
+            _ if !(1..=MOST_ATTEMPTS).contains(&self.attempts) => {
+                Err(invalid("attempts", format!("{}; there must be from 1 to {MOST_ATTEMPTS}", self.attempts)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The first due time after `time`.
+    pub(super) fn next(&self, time: u64) -> Option<u64> {
+        match &self.times {
+            Times::Every(period) => (time / period.as_secs() + 1).checked_mul(period.as_secs()),
+            #[cfg(feature = "cron")]
+            Times::Cron(cron) => cron.next(time),
+        }
+    }
+
+    pub(super) fn after(&self, time: u64) -> impl Iterator<Item = u64> {
+        successors(self.next(time), |due| self.next(*due))
+    }
+
+    /// The last due time from `first` to `now`. It looks ever further back, because `first` may be long ago.
+    pub(super) fn latest(&self, first: u64, now: u64) -> u64 {
+        let spans =
+            successors(Some(64_u64), |span| span.checked_mul(2).filter(|span| span / 2 < now.saturating_sub(first)));
+        let mut found =
+            spans.filter_map(|span| self.after(now.saturating_sub(span)).take_while(|due| *due <= now).last());
+        found.next().unwrap_or(first).max(first)
+    }
+
+    /// For how long the outcome of a run is kept: for three periods, and for the replica whose clock is last.
+    pub(super) fn keep(&self, due: u64) -> Duration {
+        let periods = self.after(due).take(3).last().unwrap_or(due) - due;
+        (Duration::from_secs(periods) + SKEW).min(Options::MAX_KEEP)
+    }
+
+    /// All pauses together take at most half of the time in which an attempt may start.
+    pub(super) fn pause_after(&self, due: u64, attempt: u32) -> Duration {
+        let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
+        let longest = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
+        FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1)).min(longest)
+    }
+}
+
+/// Names the due times. The text is saved, so that a replica can tell whether the schedule has changed.
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.times {
+            Times::Every(period) => write!(f, "every {}s", period.as_secs()),
+            #[cfg(feature = "cron")]
+            Times::Cron(cron) => f.write_str(&cron.text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn every(seconds: u64) -> Schedule {
+        Schedule::every(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn periods_count_from_1970() {
+        assert_eq!([0, 59, 60, 61].map(|time| every(60).next(time)), [60, 60, 120, 120].map(Some));
+    }
+
+    #[test]
+    fn only_the_latest_due_time_is_left() {
+        for (now, expected) in [(30, 60), (60, 60), (119, 60), (120, 120), (179, 120), (1_800_000_059, 1_800_000_000)] {
+            assert_eq!(every(60).latest(60, now), expected, "at {now}");
+        }
+    }
+
+    #[test]
+    fn the_pauses_double_and_fit_into_the_period() {
+        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt).as_millis());
+        assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
+        assert_eq!(pauses(every(2).attempts(4)), [250; 3]);
+        assert_eq!(pauses(every(86_400).attempts(4).start_within(Duration::from_secs(120))), [10_000, 15_000, 15_000]);
+    }
+}

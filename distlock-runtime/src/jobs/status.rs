@@ -1,0 +1,185 @@
+//! What a job saves: the outcome of each attempt, and its status. `docs/reference/records.md` has the format.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use super::{Job, NAME, now};
+use crate::clock::from_unix_millis;
+use crate::events::Outcome;
+use crate::options::Options;
+use crate::{Key, LockError, LockManager, LockRequest};
+
+/// Others hold the status only for a few requests.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// In characters. The rest of an error is only logged.
+const LONGEST_ERROR: usize = 500;
+
+/// More skipped runs than this aren't counted at once.
+const MOST_SKIPPED: usize = 10_000;
+
+/// Describes when a scheduled job last ran, and how that ended. Its texts come from the store: escape them before you show them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobStatus {
+    /// The schedule of the replica that has started last, such as `every 3600s` or `0 2 * * * in Europe/Berlin`.
+    pub schedule: String,
+    /// When the last run that has ended was due.
+    pub last_due: Option<SystemTime>,
+    /// When it ended.
+    pub last_end: Option<SystemTime>,
+    /// The beginning of its error, if it failed.
+    pub last_error: Option<String>,
+    /// When the last successful run ended.
+    pub last_success: Option<SystemTime>,
+}
+
+impl LockManager {
+    /// Tells when the [scheduled job](LockRequest::schedule) with this key last ran. Returns `None` if no process has scheduled it.
+    ///
+    /// The status is written after a run's outcome, so it misses a run whose process crashes in between.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`status`](Self::status).
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    pub async fn job_status(&self, key: impl Into<String>) -> Result<Option<JobStatus>, LockError> {
+        let Ok(key) = Key::new(format!("{}@status", key.into())) else { return Ok(None) };
+        let found = self.status(key.clone()).await?;
+        if found.result.is_none() && !found.is_held() {
+            return Ok(None);
+        }
+        let (options, _) = Options::new().of_job()?;
+        let status = read(LockRequest { options, ..self.lock(key) }).await?;
+        Ok(status.map(|status| {
+            let time = |path| from_unix_millis(number(&status, path)?.saturating_mul(1_000));
+            JobStatus {
+                schedule: text(&status, "/schedule").unwrap_or_default(),
+                last_due: time("/last/due"),
+                last_end: time("/last/ended"),
+                last_error: text(&status, "/last/error"),
+                last_success: time("/success/ended"),
+            }
+        }))
+    }
+}
+
+impl Job {
+    /// Returns since when the job has had this schedule. No earlier due time is made up for.
+    pub(super) async fn register(&self) -> Result<u64, LockError> {
+        let start = now();
+        let mut has_failed = false;
+        let status = loop {
+            match self.register_once(start).await {
+                Ok(status) => break status,
+                Err(error) => {
+                    if !std::mem::replace(&mut has_failed, true) && !matches!(error, LockError::ShuttingDown) {
+                        self.log.status_not_saved(&error);
+                    }
+                    self.recover(error).await?;
+                }
+            }
+        };
+        let since = number(&status, "/since").unwrap_or(start).min(start);
+        self.report_success(number(&status, "/success/due").unwrap_or(0).max(since), number(&status, "/success/ended"));
+        Ok(since)
+    }
+
+    async fn register_once(&self, start: u64) -> Result<Value, LockError> {
+        let new = json!({ "schedule": self.schedule.to_string(), "since": start });
+        let status = save(self.lock("status"), new.clone()).await?;
+        if self.has_schedule(&status) {
+            return Ok(status);
+        }
+        self.change_status(|old| if self.has_schedule(&old) { old } else { merged(old, new) }).await
+    }
+
+    /// Notes an outcome that this replica has decided, and reports the due times before it that nobody has reached.
+    pub(super) async fn record(&self, due: u64, outcome: &Outcome) {
+        let mut skipped = 0;
+        let change = |old: Value| {
+            let reached = number(&old, "/reached").max(number(&old, "/since")).filter(|_| self.has_schedule(&old));
+            let missed = self.schedule.after(reached.unwrap_or(due)).take_while(|missed| *missed < due);
+            skipped = missed.take(MOST_SKIPPED).count();
+            let run = merged(encode(outcome), json!({ "due": due }));
+            let news = match outcome {
+                Outcome::Succeeded { .. } => json!({ "reached": due, "last": run, "success": run }),
+                Outcome::Failed { .. } => json!({ "reached": due, "last": run }),
+                Outcome::Skipped => json!({ "reached": due }),
+            };
+            // The store may have been emptied.
+            merged(merged(json!({ "schedule": self.schedule.to_string(), "since": due - 1 }), old), news)
+        };
+        match self.change_status(change).await {
+            Ok(_) => self.log.missed(due, skipped),
+            Err(error) => self.log.status_not_saved(&error),
+        }
+    }
+
+    /// No store replaces a result, so this forgets the old one. The lock keeps others from finding the gap.
+    async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
+        let replace = async {
+            let new = change(read(self.lock("status")).await?.unwrap_or_default());
+            self.engine.forget(&Key::new(format!("{}@status", self.name))?).await?;
+            save(self.lock("status"), new).await
+        };
+        Box::pin(self.lock("status").wait(WAIT).run(replace)).await
+    }
+
+    fn has_schedule(&self, status: &Value) -> bool {
+        text(status, "/schedule") == Some(self.schedule.to_string())
+    }
+}
+
+/// Returns the saved status. If there is none, this saves `new`.
+async fn save(request: LockRequest, new: Value) -> Result<Value, LockError> {
+    request.wait(WAIT).reentrant(true).idempotent(Options::MAX_KEEP).name(NAME).run(async { Ok(new) }).await
+}
+
+async fn read(request: LockRequest) -> Result<Option<Value>, LockError> {
+    let request = request.wait(WAIT).reentrant(true).idempotent(Options::MAX_KEEP).name(NAME);
+    // The function runs only if there is no result, and an error isn't saved.
+    request
+        .run(async { Err::<Value, _>(None) })
+        .await
+        .map(Some)
+        .or_else(|error: Option<LockError>| error.map_or(Ok(None), Err))
+}
+
+pub(super) fn encode(outcome: &Outcome) -> Value {
+    match outcome {
+        Outcome::Succeeded { ended } => json!({ "result": "succeeded", "ended": ended }),
+        Outcome::Failed { ended, error } => {
+            json!({ "result": "failed", "ended": ended, "error": error.chars().take(LONGEST_ERROR).collect::<String>() })
+        }
+        Outcome::Skipped => json!({ "result": "skipped" }),
+    }
+}
+
+/// An unknown outcome starts no further attempt.
+pub(super) fn decode(saved: &Value) -> Outcome {
+    let ended = number(saved, "/ended").unwrap_or(0);
+    match text(saved, "/result").as_deref() {
+        Some("succeeded") => Outcome::Succeeded { ended },
+        Some("failed") => Outcome::Failed { ended, error: text(saved, "/error").unwrap_or_default() },
+        _ => Outcome::Skipped,
+    }
+}
+
+/// The members of both objects. Those of `new` win.
+fn merged(old: Value, new: Value) -> Value {
+    let members = |value| if let Value::Object(members) = value { members } else { serde_json::Map::new() };
+    members(old).into_iter().chain(members(new)).collect()
+}
+
+fn number(object: &Value, path: &str) -> Option<u64> {
+    object.pointer(path)?.as_u64()
+}
+
+fn text(object: &Value, path: &str) -> Option<String> {
+    object.pointer(path)?.as_str().map(str::to_owned)
+}

@@ -1,0 +1,188 @@
+//! Replicas of a scheduled job. The world begins at a midnight of UTC.
+
+mod traps;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::time::sleep;
+
+use super::link::{Link, Server};
+use super::{Process, age, run};
+use crate::{JobRun, LockManager, Schedule};
+
+const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct World {
+    server: Arc<Server>,
+    runs: Arc<Mutex<Vec<Run>>>,
+}
+
+/// Its times are ages of the world.
+#[derive(Clone, Debug)]
+struct Run {
+    due: Duration,
+    attempt: u32,
+    replica: usize,
+    start: Duration,
+    last_step: Duration,
+}
+
+struct Replica {
+    process: Arc<Process>,
+    locks: LockManager,
+}
+
+impl World {
+    fn new() -> World {
+        World { server: Server::new(Process::new(0, 0.0)), runs: Arc::default() }
+    }
+
+    /// Starts a replica whose clock is `ahead` by some seconds. Each run takes a step a second for `time`, and then `ends`.
+    async fn start(
+        &self,
+        name: usize,
+        ahead: i64,
+        job: (Schedule, Duration),
+        ends: fn() -> Result<(), String>,
+    ) -> Replica {
+        let (schedule, time) = job;
+        let process = Process::new(name, 0.000_01);
+        set_clock(&process, ahead);
+        let link = Link { server: self.server.clone(), lost: 0.0, late: 0.0, flaw: None, batches: None };
+        let locks = process.spawn(async { LockManager::builder().store(link).build_lazy().unwrap() }).await.unwrap();
+        let runs = self.runs.clone();
+        let work = move |run| {
+            let steps = take_steps(runs.clone(), run, name, time);
+            async move {
+                steps.await;
+                ends()
+            }
+        };
+        let request = locks.lock("job").max_hold(11 * MINUTE);
+        process.spawn(async move { request.schedule(schedule, work).await.unwrap() });
+        Replica { process, locks }
+    }
+
+    fn runs(&self) -> Vec<Run> {
+        self.runs.lock().unwrap().clone()
+    }
+}
+
+impl Replica {
+    async fn shut_down(&self, deadline: Duration) {
+        let locks = self.locks.clone();
+        self.process.spawn(async move { locks.shutdown(deadline).await }).await.unwrap();
+    }
+}
+
+async fn take_steps(runs: Arc<Mutex<Vec<Run>>>, run: JobRun, replica: usize, time: Duration) {
+    let due = run.due.duration_since(UNIX_EPOCH + BEGINNING).unwrap();
+    let (start, index) = (age(), runs.lock().unwrap().len());
+    runs.lock().unwrap().push(Run { due, attempt: run.attempt, replica, start, last_step: start });
+    while age() < start + time {
+        sleep(SECOND).await;
+        runs.lock().unwrap()[index].last_step = age();
+    }
+}
+
+fn set_clock(process: &Arc<Process>, ahead: i64) {
+    let (time, skew) = (BEGINNING + age(), Duration::from_secs(ahead.unsigned_abs()));
+    process.set_clock(if ahead < 0 { time.saturating_sub(skew) } else { time + skew });
+}
+
+async fn until(time: Duration) {
+    sleep(time.saturating_sub(age())).await;
+}
+
+const PERIOD: Duration = Duration::from_secs(24 * 3_600);
+const WORK: Duration = Duration::from_secs(20);
+
+/// Clocks are wrong by up to this many seconds.
+const SKEW: i64 = 600;
+
+async fn replica(world: &World, name: usize) -> Replica {
+    world.start(name, fastrand::i64(-SKEW..SKEW), (Schedule::every(PERIOD), WORK), || Ok(())).await
+}
+
+/// Makes one fault during a run. Returns whether it may repeat that run.
+async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
+    let index = if fastrand::bool() { runner } else { fastrand::usize(..replicas.len()) };
+    let (victim, time) = (&replicas[index], SECOND * fastrand::u32(1..120));
+    match fastrand::u8(..6) {
+        0 => {
+            victim.process.crash();
+            replicas[index] = replica(world, index).await;
+            index == runner
+        }
+        1 => {
+            victim.process.freeze(time);
+            index == runner
+        }
+        2 => {
+            world.server.cut(time);
+            // Two thirds of a ttl are certain to be left, and a renewal needs some of that.
+            time > 10 * SECOND
+        }
+        3 => {
+            let deadline = if fastrand::bool() { SECOND } else { 2 * WORK };
+            for (name, old) in replicas.iter_mut().enumerate() {
+                old.shut_down(deadline).await;
+                *old = replica(world, name).await;
+            }
+            deadline < WORK
+        }
+        4 => {
+            set_clock(&victim.process, fastrand::i64(-SKEW..SKEW));
+            false
+        }
+        _ => false,
+    }
+}
+
+#[test]
+fn five_replicas_run_each_due_time_of_a_year_once() {
+    let seed = std::env::var("SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
+    run(seed, async || {
+        let (world, mut replicas, mut may_repeat) = (World::new(), Vec::new(), BTreeMap::new());
+        until(HOUR).await;
+        for name in 0..5 {
+            replicas.push(replica(&world, name).await);
+        }
+        for due in (1..=365).map(|number| PERIOD * number) {
+            // Idle replicas only read their clocks. That would be most of this test's work.
+            until(due.saturating_sub(23 * HOUR)).await;
+            for replica in &replicas {
+                replica.process.freeze(22 * HOUR);
+            }
+            until(due.saturating_sub(20 * MINUTE)).await;
+            let runner = loop {
+                assert!(age() < due + HOUR, "seed {seed}: nobody ran {due:?}");
+                sleep(SECOND * fastrand::u32(1..15)).await;
+                if let Some(run) = world.runs.lock().unwrap().last().filter(|run| run.due == due) {
+                    break run.replica;
+                }
+            };
+            may_repeat.insert(due, fault(&world, &mut replicas, runner).await);
+        }
+        sleep(HOUR).await;
+        judge(&world.runs(), &may_repeat, seed);
+    });
+}
+
+fn judge(runs: &[Run], may_repeat: &BTreeMap<Duration, bool>, seed: u64) {
+    for pair in runs.windows(2) {
+        assert!(pair[0].last_step <= pair[1].start, "seed {seed}: an overlap in {pair:?}");
+    }
+    for (due, may_repeat) in may_repeat {
+        let own: Vec<_> = runs.iter().filter(|run| run.due == *due).collect();
+        assert!(own.len() == 1 || *may_repeat, "seed {seed}: a repeat in {own:?}");
+        assert!(own.last().is_some_and(|run| run.last_step >= run.start + WORK), "seed {seed}: no end in {own:?}");
+    }
+    assert!(runs.iter().all(|run| may_repeat.contains_key(&run.due)), "seed {seed}: a run wasn't due");
+    assert!(runs.len() > may_repeat.len(), "seed {seed}: no fault has interrupted a run");
+}

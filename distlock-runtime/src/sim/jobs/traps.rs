@@ -1,0 +1,170 @@
+//! What other schedulers get wrong.
+
+use super::*;
+
+fn script(script: impl AsyncFn(World)) {
+    for seed in 0..5 {
+        run(seed, || script(World::new()));
+    }
+}
+
+fn hourly() -> Schedule {
+    Schedule::every(HOUR)
+}
+
+impl World {
+    async fn join(&self, name: usize, schedule: Schedule, time: Duration) -> Replica {
+        self.start(name, 0, (schedule, time), || Ok(())).await
+    }
+
+    /// The due times that have run by some minute, in minutes.
+    async fn dues_at(&self, minute: u32) -> Vec<u64> {
+        until(minute * MINUTE).await;
+        self.runs().iter().map(|run| run.due.as_secs() / 60).collect()
+    }
+}
+
+#[test]
+fn a_new_job_waits_for_its_first_due_time() {
+    script(async |world| {
+        for name in 0..3 {
+            sleep(7 * MINUTE).await;
+            world.join(name, hourly(), SECOND).await;
+        }
+        assert_eq!(world.dues_at(59).await, [0; 0]);
+        assert_eq!(world.dues_at(130).await, [60, 120]);
+    });
+}
+
+#[test]
+fn only_the_latest_due_time_is_made_up_for() {
+    for (schedule, expected) in [(hourly(), &[60, 600][..]), (hourly().start_within(10 * MINUTE), &[60])] {
+        script(async |world| {
+            let old = world.join(0, schedule.clone(), SECOND).await;
+            until(70 * MINUTE).await;
+            old.shut_down(MINUTE).await;
+            until(630 * MINUTE).await;
+            for name in 1..3 {
+                world.join(name, schedule.clone(), SECOND).await;
+            }
+            assert_eq!(world.dues_at(650).await, expected);
+        });
+    }
+}
+
+#[test]
+fn an_outage_leaves_only_the_latest_due_time() {
+    script(async |world| {
+        world.join(0, Schedule::every(MINUTE), SECOND).await;
+        until(90 * SECOND).await;
+        world.server.cut(5 * MINUTE);
+        until(450 * SECOND).await;
+        assert_eq!(world.dues_at(7).await, [1, 6, 7]);
+    });
+}
+
+#[test]
+fn a_changed_schedule_starts_nothing_early() {
+    script(async |world| {
+        let old = world.join(0, hourly(), SECOND).await;
+        until(105 * MINUTE).await;
+        let new = world.join(1, Schedule::every(30 * MINUTE), SECOND).await;
+        until(125 * MINUTE).await;
+        old.shut_down(MINUTE).await;
+        until(175 * MINUTE).await;
+        new.shut_down(MINUTE).await;
+        until(185 * MINUTE).await;
+        world.join(2, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(245).await, [60, 120, 150, 240]);
+    });
+}
+
+#[test]
+fn an_emptied_store_starts_nothing_early() {
+    script(async |world| {
+        let old = world.join(0, hourly(), SECOND).await;
+        until(70 * MINUTE).await;
+        old.shut_down(MINUTE).await;
+        let world = World { runs: world.runs, ..World::new() };
+        world.join(1, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(125).await, [60, 120]);
+    });
+}
+
+#[test]
+fn one_run_at_most_queues_behind_a_slow_one() {
+    script(async |world| {
+        for name in 0..2 {
+            world.join(name, Schedule::every(MINUTE), 200 * SECOND).await;
+        }
+        assert_eq!(world.dues_at(9).await, [1, 4, 7]);
+    });
+}
+
+#[test]
+fn a_crashed_run_is_taken_over_after_its_period() {
+    script(async |world| {
+        let first = world.join(0, Schedule::every(MINUTE), 200 * SECOND).await;
+        until(70 * SECOND).await;
+        world.join(1, Schedule::every(MINUTE), SECOND).await;
+        until(200 * SECOND).await;
+        first.process.crash();
+        until(250 * SECOND).await;
+        assert_eq!(world.dues_at(4).await, [1, 1, 3, 4]);
+    });
+}
+
+#[test]
+fn a_restart_repeats_the_first_run_ever() {
+    script(async |world| {
+        let old = world.join(0, hourly(), 10 * MINUTE).await;
+        until(65 * MINUTE).await;
+        old.shut_down(SECOND).await;
+        world.join(1, hourly(), SECOND).await;
+        assert_eq!(world.dues_at(70).await, [60, 60]);
+    });
+}
+
+#[test]
+fn attempts_count_over_all_replicas() {
+    let fails: fn() -> Result<(), String> = || Err("no paper".to_owned());
+    for (ends, time, cause) in
+        [(fails, SECOND, "no paper"), (|| panic!("a jam"), SECOND, "a jam"), (fails, HOUR, "max_hold")]
+    {
+        run(0, async || {
+            let (world, mut replicas) = (World::new(), Vec::new());
+            for name in 0..3 {
+                replicas.push(world.start(name, 0, (Schedule::every(PERIOD).attempts(3), time), ends).await);
+            }
+            until(2 * PERIOD + SECOND).await;
+            assert_eq!(world.runs().iter().map(|run| run.attempt).collect::<Vec<_>>(), [1, 2, 3, 1]);
+            let locks = replicas[0].locks.clone();
+            let status = replicas[0].process.spawn(async move { locks.job_status("job").await }).await;
+            let status = status.unwrap().unwrap().unwrap();
+            assert!(status.last_error.is_some_and(|error| error.contains(cause)) && status.last_success.is_none());
+        });
+    }
+}
+
+#[test]
+fn a_clock_that_is_set_back_repeats_nothing() {
+    script(async |world| {
+        let replica = world.join(0, hourly(), SECOND).await;
+        until(125 * MINUTE).await;
+        set_clock(&replica.process, -2 * 3_600);
+        assert_eq!(world.dues_at(305).await, [60, 120, 180]);
+    });
+}
+
+#[test]
+fn a_shutdown_records_the_run_that_it_waits_for() {
+    script(async |world| {
+        let old = world.join(0, hourly(), MINUTE).await;
+        until(HOUR + 10 * SECOND).await;
+        old.shut_down(HOUR).await;
+        let new = world.join(1, hourly(), SECOND).await;
+        let status = new.process.spawn(async move { new.locks.job_status("job").await }).await;
+        assert_eq!(status.unwrap().unwrap().unwrap().last_due, Some(UNIX_EPOCH + BEGINNING + HOUR));
+        assert_eq!(world.dues_at(70).await, [60]);
+    });
+}
