@@ -60,6 +60,8 @@
 #![forbid(unsafe_code)]
 
 pub use distlock_macros::distributed_lock;
+#[cfg(feature = "idempotent")]
+pub use distlock_macros::scheduled;
 pub use distlock_runtime::{
     Backoff, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease, LockError, LockEvent,
     LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest, LockStatus, LostReason,
@@ -71,7 +73,7 @@ pub use distlock_runtime::conformance;
 #[cfg(feature = "postgres")]
 pub use distlock_runtime::postgres;
 #[cfg(feature = "idempotent")]
-pub use distlock_runtime::{IdempotentRequest, track_replay};
+pub use distlock_runtime::{IdempotentRequest, JobRun, JobStatus, Schedule, track_replay};
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};
 
@@ -138,9 +140,13 @@ mod documents {
         Monitoring: "docs/guides/monitoring.md",
         Outages: "docs/guides/outages.md",
         Payments: "docs/guides/payments.md",
-        ScheduledJobs: "docs/guides/scheduled-jobs.md",
         Sharing: "docs/guides/sharing.md",
         Troubleshooting: "docs/guides/troubleshooting.md",
+    }
+
+    #[cfg(feature = "cron")]
+    documents! {
+        ScheduledJobs: "docs/guides/scheduled-jobs.md",
     }
 
     #[cfg(feature = "tls")]

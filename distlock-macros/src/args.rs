@@ -7,7 +7,7 @@ use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Expr, Ident, Lit, Token, token};
 
 use crate::mistakes::Mistakes;
-use crate::names::{example, meant, unknown};
+use crate::names::{LOCK, Names, example};
 
 #[derive(Default)]
 pub(crate) struct Args {
@@ -19,6 +19,7 @@ pub(crate) struct Args {
     pub(crate) backoff: Slot<Expr>,
     pub(crate) wait: Slot<Expr>,
     pub(crate) watchdog: Slot<Expr>,
+    pub(crate) min_hold: Slot<Expr>,
     pub(crate) max_hold: Slot<Expr>,
     pub(crate) on_lost: Slot<Expr>,
     pub(crate) on_drop: Slot<Expr>,
@@ -34,7 +35,19 @@ pub(crate) struct Args {
     pub(crate) reentrant: Slot<Expr>,
     pub(crate) manager: Slot<Expr>,
     pub(crate) krate: Slot<Expr>,
+    pub(crate) schedule: ScheduleArgs,
     pub(crate) mistakes: Mistakes,
+}
+
+/// Those that only `scheduled` has.
+#[derive(Default)]
+pub(crate) struct ScheduleArgs {
+    pub(crate) every: Slot<Expr>,
+    pub(crate) cron: Slot<Expr>,
+    pub(crate) tz: Slot<Expr>,
+    pub(crate) start_within: Slot<Expr>,
+    pub(crate) attempts: Slot<Expr>,
+    pub(crate) due: Slot<Expr>,
 }
 
 /// An argument as it was written.
@@ -81,11 +94,15 @@ impl<T> Slot<T> {
 }
 
 impl Args {
-    /// Reads all arguments, past those that are wrong.
     pub(crate) fn read(tokens: TokenStream) -> Self {
+        Self::read_as(&LOCK, tokens)
+    }
+
+    /// Reads all arguments, past those that are wrong.
+    pub(crate) fn read_as(names: &Names, tokens: TokenStream) -> Self {
         let mut args = Self::default();
         let read = |input: ParseStream<'_>| {
-            args = Self::read_all(input);
+            args = Self::read_all(names, input);
             Ok(())
         };
         // What brackets hold beyond what was read is told at the end, and spoils nothing else. It may be told already.
@@ -97,10 +114,10 @@ impl Args {
         args
     }
 
-    fn read_all(input: ParseStream<'_>) -> Self {
+    fn read_all(names: &Names, input: ParseStream<'_>) -> Self {
         let mut args = Self::default();
         while !input.is_empty() {
-            if let Err(error) = args.read_one(input) {
+            if let Err(error) = args.read_one(names, input) {
                 args.mistakes.push(error);
                 skip_argument(input);
             }
@@ -109,7 +126,7 @@ impl Args {
         args
     }
 
-    fn read_one(&mut self, input: ParseStream<'_>) -> syn::Result<()> {
+    fn read_one(&mut self, names: &Names, input: ParseStream<'_>) -> syn::Result<()> {
         if input.peek(Lit) {
             self.key.spoil();
             let value: Lit = input.parse()?;
@@ -119,25 +136,25 @@ impl Args {
         }
         // A raw spelling is of the same name.
         let name = input.call(Ident::parse_any)?.unraw();
-        let read = self.read_named(&name, input);
+        let read = self.read_named(names, &name, input);
         if read.is_err() {
-            self.spoil(&name);
+            self.spoil(names, &name);
         }
         read
     }
 
-    fn read_named(&mut self, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
+    fn read_named(&mut self, names: &Names, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
         let text = name.to_string();
-        if text == "global" {
+        if text == "global" && names.has(&text) {
             // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
             self.global.fill(name.clone(), (), &mut self.mistakes);
             flag(name, input)?;
-        } else if let Some(slot) = self.slot(&text) {
+        } else if let Some(slot) = self.slot(&text).filter(|_| names.has(&text)) {
             let mut mistakes = Mistakes::default();
             slot.fill(name.clone(), value(name, input)?, &mut mistakes);
             mistakes.or(())?;
         } else {
-            return Err(Error::new_spanned(name, unknown(&text)));
+            return Err(Error::new_spanned(name, names.unknown(&text)));
         }
         end_of_argument(input)
     }
@@ -151,6 +168,7 @@ impl Args {
             "backoff" => &mut self.backoff,
             "wait" => &mut self.wait,
             "watchdog" => &mut self.watchdog,
+            "min_hold" => &mut self.min_hold,
             "max_hold" => &mut self.max_hold,
             "on_lost" => &mut self.on_lost,
             "on_drop" => &mut self.on_drop,
@@ -166,14 +184,20 @@ impl Args {
             "reentrant" => &mut self.reentrant,
             "manager" => &mut self.manager,
             "crate" => &mut self.krate,
+            "every" => &mut self.schedule.every,
+            "cron" => &mut self.schedule.cron,
+            "tz" => &mut self.schedule.tz,
+            "start_within" => &mut self.schedule.start_within,
+            "attempts" => &mut self.schedule.attempts,
+            "due" => &mut self.schedule.due,
             _ => return None,
         })
     }
 
     /// Takes the argument for tried, so that nobody is told that what they misspelled is also missing.
-    fn spoil(&mut self, name: &Ident) {
+    fn spoil(&mut self, names: &Names, name: &Ident) {
         let text = name.to_string();
-        let meant = meant(&text).unwrap_or(&text);
+        let meant = names.meant(&text).unwrap_or(&text);
         if let Some(slot) = self.slot(meant) {
             slot.spoil();
         }

@@ -92,7 +92,7 @@ fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
 }
 
 /// The expression as what an operator is applied to.
-fn operand(expr: &Expr, place: Span) -> TokenStream {
+pub(crate) fn operand(expr: &Expr, place: Span) -> TokenStream {
     match expr {
         Expr::Path(_) | Expr::Field(_) | Expr::MethodCall(_) | Expr::Call(_) | Expr::Macro(_) | Expr::Paren(_) => {
             expr.to_token_stream()
@@ -222,7 +222,7 @@ fn options(Spec { krate, options, fencing_token, .. }: &Spec) -> (TokenStream, T
     (statements, quote_spanned!(mixed=> __distlock_options))
 }
 
-fn option_value(krate: &Path, value: &Value) -> TokenStream {
+pub(crate) fn option_value(krate: &Path, value: &Value) -> TokenStream {
     let mixed = Span::mixed_site();
     match value {
         Value::Millis(millis) => {

@@ -84,6 +84,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         option(args.backoff, options::backoff, &mut mistakes),
         option(args.wait, options::wait, &mut mistakes),
         option(args.watchdog, options::watchdog, &mut mistakes),
+        option(args.min_hold, options::min_hold, &mut mistakes),
         option(args.max_hold, options::max_hold, &mut mistakes),
         option(args.idempotent, options::idempotent, &mut mistakes),
         option(args.permits, options::permits, &mut mistakes),
@@ -181,7 +182,7 @@ fn result_name(Given { value, .. }: Given<Expr>) -> syn::Result<Expr> {
     Err(Error::new_spanned(value, "`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`"))
 }
 
-fn checked<T>(
+pub(crate) fn checked<T>(
     slot: Slot<Expr>,
     check: impl FnOnce(Given<Expr>) -> syn::Result<T>,
     mistakes: &mut Mistakes,
@@ -228,7 +229,7 @@ fn krate(Given { value, .. }: Given<Expr>) -> syn::Result<Path> {
     }
 }
 
-fn binding(Given { name, value }: Given<Expr>, function: &Function) -> syn::Result<Ident> {
+pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -> syn::Result<Ident> {
     let ident = match &value {
         Expr::Path(path) => path.path.get_ident().filter(|ident| is_name(ident)),
         _ => None,
@@ -268,8 +269,8 @@ pub(crate) fn returned(function: &Function, mistakes: &mut Mistakes) {
 }
 
 /// What is bound in the body can't have one name for several things: the body would see but one of them.
-pub(crate) fn bindings<'a>(specs: impl Iterator<Item = &'a Spec>, mistakes: &mut Mistakes) {
-    let mut seen: Vec<&Ident> = Vec::new();
+pub(crate) fn bindings<'a>(specs: impl Iterator<Item = &'a Spec>, due: Option<&Ident>, mistakes: &mut Mistakes) {
+    let mut seen = Vec::from_iter(due);
     for bound in specs.flat_map(|spec| spec.lease.iter().chain(&spec.fencing_token)) {
         if seen.contains(&bound) {
             let message = format!("another argument already creates a variable `{bound}`; choose a different name");

@@ -96,7 +96,7 @@ fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> To
 
 /// The user's braces around code of ours. Where something starts and ends decides whose it is, and so which lints
 /// look into it; what stands between them does not count.
-fn braces(function: &Function, code: TokenStream) -> TokenStream {
+pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     let mut block = TokenStream::new();
     function.brace.surround(&mut block, |tokens| tokens.extend(code));
     block
@@ -177,7 +177,7 @@ fn returned(function: &Function) -> Option<Type> {
 }
 
 /// Where the return type stands: the runtime asks something of it, and if that is not given, the error belongs there.
-fn output(function: &Function) -> Span {
+pub(crate) fn output(function: &Function) -> Span {
     let span = match (returning::output(&function.sig), &function.sig.output) {
         // Of several tokens, a span on stable is the first one's; the last name says more.
         (Some(Type::Path(ty)), _) => ty.path.segments.last().map_or(ty.span(), |last| last.ident.span()),
@@ -213,7 +213,7 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec, lo
 }
 
 /// An empty statement and the body: of a lone expression in braces the compiler would say that it needs none.
-fn two_statements(body: &TokenStream) -> TokenStream {
+pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
     // Of the user's own `;` it has something to say as well, and would not see it next to ours.
     let starts_empty =
         matches!(body.clone().into_iter().next(), Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
@@ -265,7 +265,7 @@ fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, m
 
 /// A `return` that is never reached: without it the block would have the type of its first `return` or of its last
 /// expression, and what the declared type coerces or infers would be lost.
-fn declared(output: &ReturnType, krate: &Path) -> TokenStream {
+pub(crate) fn declared(output: &ReturnType, krate: &Path) -> TokenStream {
     let ty = match output {
         ReturnType::Default => quote!(()),
         // No value of that type can be returned, and nothing is coerced to it.

@@ -161,7 +161,8 @@ fn check_one(
         mistakes.under(text, problem);
     }
     let by_call = |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
-    if let (Some(global), Some(placeholder), true) = (global, placeholders(&pieces).find(by_call), name == "key") {
+    let is_written = |global: &&Given<()>| name == "key" && global.name == "global";
+    if let (Some(global), Some(placeholder)) = (global.filter(is_written), placeholders(&pieces).find(by_call)) {
         mistakes.under(&global.name, not_global(placeholder));
     }
     Some(Key::Template(resolved(pieces, name.span(), function)))

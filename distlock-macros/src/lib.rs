@@ -1,4 +1,4 @@
-//! Contains the attribute of `distlock`: see [`macro@distributed_lock`]. Use it through the crate `distlock`.
+//! Contains the attributes [`macro@distributed_lock`] and [`macro@scheduled`]. Use them through the crate `distlock`.
 //!
 //! Read in this order: `args` is the syntax, `check` makes a `Spec` of it, `expand` writes the function. What one
 //! stage gives the next is a plain value, and all mistakes are reported at once.
@@ -23,6 +23,7 @@ mod literal;
 mod duration;
 mod expand;
 mod call;
+mod scheduled;
 mod params;
 mod mentions;
 mod types;
@@ -40,6 +41,12 @@ use crate::mistakes::Mistakes;
 #[proc_macro_attribute]
 pub fn distributed_lock(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
     attribute(args.into(), item.into()).into()
+}
+
+#[cfg_attr(not(doctest), doc = include_str!("scheduled.md"))]
+#[proc_macro_attribute]
+pub fn scheduled(args: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_macro::TokenStream {
+    scheduled::attribute(args.into(), item.into()).into()
 }
 
 /// What `distlock::key!` expands to.
@@ -78,7 +85,7 @@ fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn
     check::returned(function, &mut mistakes);
     match check(args) {
         Ok(spec) => {
-            check::bindings([&spec].into_iter().chain(&lower), &mut mistakes);
+            check::bindings([&spec].into_iter().chain(&lower), None, &mut mistakes);
             if detach::requested(&spec, &lower).is_some() {
                 detach::check(function, &mut mistakes);
             }

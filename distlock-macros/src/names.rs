@@ -15,6 +15,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("name", "\"pay\""),
     ("fingerprint", "amount"),
     ("watchdog", "false"),
+    ("min_hold", "\"1s\""),
     ("max_hold", "\"5m\""),
     ("on_lost", "finish"),
     ("on_drop", "finish"),
@@ -29,6 +30,50 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("crate", "my::distlock"),
 ];
 
+/// The same for `scheduled`. Those without a value are shared.
+const OF_A_JOB: &[(&str, &str)] = &[
+    ("key", ""),
+    ("every", "\"1h\""),
+    ("cron", "\"0 2 * * *\""),
+    ("tz", "\"Europe/Berlin\""),
+    ("start_within", "\"4h\""),
+    ("attempts", "3"),
+    ("due", "due"),
+    ("ttl", ""),
+    ("max_hold", ""),
+    ("on_lost", ""),
+    ("lease", ""),
+    ("fencing_token", ""),
+    ("manager", ""),
+    ("crate", ""),
+];
+
+const ALIASES_OF_A_JOB: &[(&str, &[&str])] = &[
+    ("key", &["name", "id", "job"]),
+    ("every", &["interval", "period", "fixed_rate", "rate"]),
+    ("cron", &["schedule", "at", "expression"]),
+    ("tz", &["zone", "timezone", "time_zone"]),
+    ("start_within", &["wait", "starting_deadline", "misfire", "deadline"]),
+    ("attempts", &["retry", "retries", "tries", "max_attempts"]),
+    ("max_hold", &["timeout", "lock_at_most_for"]),
+];
+
+const ADVICE_FOR_A_JOB: &[(&[&str], &str)] = &[
+    (&["min_hold", "lock_at_least_for", "idempotent"], "each due time runs once without it; leave it out"),
+    (&["global"], "the key of a job needs no placeholder; leave it out"),
+];
+
+/// The names of one attribute.
+pub(crate) struct Names {
+    arguments: &'static [(&'static str, &'static str)],
+    aliases: &'static [(&'static str, &'static [&'static str])],
+    advice: &'static [(&'static [&'static str], &'static str)],
+}
+
+pub(crate) const LOCK: Names = Names { arguments: ARGUMENTS, aliases: ALIASES, advice: ADVICE };
+
+pub(crate) const JOB: Names = Names { arguments: OF_A_JOB, aliases: ALIASES_OF_A_JOB, advice: ADVICE_FOR_A_JOB };
+
 /// What other libraries, and habit, call our arguments.
 const ALIASES: &[(&str, &[&str])] = &[
     ("key", &["id", "lock", "lock_name", "resource"]),
@@ -37,7 +82,8 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("backoff", &["delay", "retry_delay", "retry_interval", "sleep"]),
     ("wait", &["timeout", "fair", "queue", "wait_time", "wait_timeout", "acquire_timeout"]),
     ("watchdog", &["renew", "auto_renew", "renewal", "keep_alive", "heartbeat"]),
-    ("max_hold", &["max_lease", "hold", "max_time", "deadline"]),
+    ("min_hold", &["lock_at_least_for", "at_least", "min_time", "cooldown"]),
+    ("max_hold", &["lock_at_most_for", "max_lease", "hold", "max_time", "deadline"]),
     ("idempotent", &["idempotency", "idempotency_key", "once", "dedup", "deduplicate", "remember", "cache"]),
     ("fingerprint", &["payload", "request_hash", "hash"]),
     ("on_drop", &["on_cancel", "on_disconnect", "detach", "shield", "spawn"]),
@@ -59,8 +105,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["prefix"], "set one prefix for all keys, with `LockManager::builder().prefix(..)`"),
     (
         &["every", "interval", "schedule", "cron"],
-        "to run a job once per interval, put the period into the key, as in `key = \"report:<day>\", idempotent = \"7days\"`, \
-         and call the function from a timer",
+        "to run a job at each due time on one replica, write `#[scheduled(key = \"report\", every = \"1h\")]`",
     ),
     (
         &["skip_if_busy", "skip", "on_busy"],
@@ -68,39 +113,43 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// The argument that is meant by `name`: itself, one that goes by that name elsewhere, or the nearest in spelling.
-pub(crate) fn meant(name: &str) -> Option<&'static str> {
-    let mut names = ARGUMENTS.iter().map(|(name, _)| *name);
-    let alias = ALIASES.iter().find(|(_, others)| others.contains(&name));
-    match alias {
-        Some((meant, _)) => names.find(|known| known == meant),
-        None if words::mode_called(name).is_some() => Some("mode"),
-        None => suggest::nearest(name, names),
+impl Names {
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.arguments.iter().any(|(known, _)| *known == name)
     }
-}
 
-/// What to say of an argument that doesn't exist.
-pub(crate) fn unknown(name: &str) -> String {
-    if let Some((_, advice)) = ADVICE.iter().find(|(names, _)| names.contains(&name)) {
-        return format!("unknown argument `{name}`; {advice}");
+    /// The argument that is meant by `name`: itself, one that goes by that name elsewhere, or the nearest in spelling.
+    pub(crate) fn meant(&self, name: &str) -> Option<&'static str> {
+        match self.aliases.iter().find(|(_, others)| others.contains(&name)) {
+            Some((meant, _)) => Some(meant),
+            None if self.has("mode") && words::mode_called(name).is_some() => Some("mode"),
+            None => suggest::nearest(name, self.arguments.iter().map(|(name, _)| *name)),
+        }
     }
-    let Some(meant) = meant(name) else {
-        let list: Vec<String> = ARGUMENTS.iter().map(|(name, _)| format!("`{name}`")).collect();
-        return format!("unknown argument `{name}`; there are {}", list.join(", "));
-    };
-    let value = words::mode_called(name).map(|mode| format!(" = {mode}")).unwrap_or_default();
-    format!("unknown argument `{name}`; did you mean `{meant}{value}`?")
+
+    /// What to say of an argument that doesn't exist.
+    pub(crate) fn unknown(&self, name: &str) -> String {
+        if let Some((_, advice)) = self.advice.iter().find(|(names, _)| names.contains(&name)) {
+            return format!("unknown argument `{name}`; {advice}");
+        }
+        let Some(meant) = self.meant(name) else {
+            let list: Vec<String> = self.arguments.iter().map(|(name, _)| format!("`{name}`")).collect();
+            return format!("unknown argument `{name}`; there are {}", list.join(", "));
+        };
+        let value = words::mode_called(name).map(|mode| format!(" = {mode}")).unwrap_or_default();
+        format!("unknown argument `{name}`; did you mean `{meant}{value}`?")
+    }
 }
 
 /// A value to show for an argument.
 pub(crate) fn example(name: &str) -> &'static str {
-    let found = ARGUMENTS.iter().find(|(known, _)| *known == name);
+    let found = ARGUMENTS.iter().chain(OF_A_JOB).find(|(known, _)| *known == name);
     found.map_or("..", |(_, example)| example)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ALIASES, ARGUMENTS, meant, unknown, words};
+    use super::{JOB, LOCK, words};
 
     #[test]
     fn an_argument_is_guessed_from_what_others_call_it() {
@@ -123,23 +172,24 @@ mod tests {
             ("colour", None),
         ];
         for (name, argument) in table {
-            assert_eq!(meant(name), argument, "for `{name}`");
+            assert_eq!(LOCK.meant(name), argument, "for `{name}`");
         }
     }
 
     #[test]
     fn a_mode_in_place_of_a_name_is_told_with_its_name() {
-        assert_eq!(unknown("shared"), "unknown argument `shared`; did you mean `mode = read`?");
-        assert_eq!(unknown("rwlock"), "unknown argument `rwlock`; did you mean `mode`?");
+        assert_eq!(LOCK.unknown("shared"), "unknown argument `shared`; did you mean `mode = read`?");
+        assert_eq!(LOCK.unknown("rwlock"), "unknown argument `rwlock`; did you mean `mode`?");
     }
 
     #[test]
     fn an_alias_means_an_argument_and_is_none_itself() {
-        let is_argument = |name: &str| ARGUMENTS.iter().any(|(known, _)| *known == name);
-        for (argument, aliases) in ALIASES {
-            assert!(is_argument(argument), "`{argument}`");
-            assert!(!aliases.iter().any(|alias| is_argument(alias)), "of `{argument}`");
-            assert!(!aliases.iter().any(|alias| words::mode_called(alias).is_some()), "of `{argument}`");
+        for names in [LOCK, JOB] {
+            for (argument, aliases) in names.aliases {
+                assert!(names.has(argument), "`{argument}`");
+                assert!(!aliases.iter().any(|alias| names.has(alias)), "of `{argument}`");
+                assert!(!aliases.iter().any(|alias| words::mode_called(alias).is_some()), "of `{argument}`");
+            }
         }
     }
 }

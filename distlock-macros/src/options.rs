@@ -57,6 +57,36 @@ pub(crate) fn wait(literal: &Literal<'_>) -> Result<Value, String> {
     Ok(Value::Millis(millis))
 }
 
+pub(crate) fn min_hold(literal: &Literal<'_>) -> Result<Value, String> {
+    let millis = duration("min_hold", literal)?;
+    if millis > DAY / 2 {
+        return Err("`min_hold` is out of range; it is at most 12h. For a job, use `#[scheduled]`".to_owned());
+    }
+    Ok(Value::Millis(millis))
+}
+
+pub(crate) fn every(literal: &Literal<'_>) -> Result<Value, String> {
+    let millis = duration("every", literal)?;
+    if !(1_000..=LONGEST_KEEP).contains(&millis) || millis % 1_000 != 0 {
+        return Err("`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned());
+    }
+    Ok(Value::Millis(millis))
+}
+
+pub(crate) fn start_within(literal: &Literal<'_>) -> Result<Value, String> {
+    match duration("start_within", literal)? {
+        ..1_000 => Err("`start_within` is out of range; it is at least 1s".to_owned()),
+        millis => Ok(Value::Millis(millis)),
+    }
+}
+
+pub(crate) fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
+    match number("attempts", "runs", literal)?.base10_parse() {
+        Ok(count @ 1..=100) if !literal.negative => Ok(Value::Count(count)),
+        _ => Err("`attempts` is out of range; a due time is tried from 1 to 100 times".to_owned()),
+    }
+}
+
 pub(crate) fn max_hold(literal: &Literal<'_>) -> Result<Value, String> {
     let millis = duration("max_hold", literal)?;
     if millis < SHORTEST_LEASE {
@@ -143,6 +173,22 @@ fn flag(name: &str, literal: &Literal<'_>) -> Result<Value, String> {
 /// What can't be said together.
 pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes) {
     let find = |wanted: &str| options.iter().find(|(name, _)| name == wanted);
+    if let Some((min_hold, hold)) = find("min_hold") {
+        if find("idempotent").is_some() {
+            mistakes.under(
+                min_hold,
+                "`min_hold` can't be combined with `idempotent`, which already prevents a repeat; keep one of them",
+            );
+        }
+        if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) = (hold, find("ttl").or(find("max_hold")))
+            && 2 * hold > *limit
+        {
+            let message = format!(
+                "`min_hold` may be half of `{name}`, so that it also holds after a crash; raise `{name}`, or leave it out"
+            );
+            mistakes.under(min_hold, message);
+        }
+    }
     let Some((max_hold, hold)) = find("max_hold") else {
         return;
     };

@@ -130,6 +130,29 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     quote_spanned!(mixed=> #whole #bound #(#attrs let _ = &#touched;)*)
 }
 
+// Input:
+//     (db: Db)
+//
+// Output:
+//     let db = Owned::clone_of(&db);
+// and
+//     let db = db.take();
+//
+/// Gives each run of a job its own arguments: the statements before its block, and those in it.
+pub(crate) fn clone_all(params: &[Param], krate: &syn::Path) -> (TokenStream, TokenStream) {
+    let statements = params.iter().map(|Param { attrs, ident, .. }| {
+        let place = Span::mixed_site().located_at(ident.span());
+        let conditions = attrs.iter().filter(|attr| attr.path().is_ident("cfg"));
+        let attrs = quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
+        let private = crate::call::private(krate, place);
+        (
+            quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&#ident);),
+            quote_spanned!(place=> #attrs let #ident = #ident.take();),
+        )
+    });
+    statements.unzip()
+}
+
 /// Whether the pattern has a `ref mut`.
 fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;

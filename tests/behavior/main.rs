@@ -56,8 +56,12 @@ fn stores() -> Vec<Store> {
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
-    if let Some((_, arguments)) = harness::process::role() {
-        suite::leader::candidate(&arguments);
+    if let Some((role, arguments)) = harness::process::role() {
+        if role == "replica" {
+            suite::jobs::replica(&arguments);
+        } else {
+            suite::leader::candidate(&arguments);
+        }
         return ExitCode::SUCCESS;
     }
     let mut arguments = Arguments::from_args();

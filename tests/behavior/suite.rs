@@ -63,6 +63,7 @@ mod bystanders;
 mod status;
 mod revoke;
 pub(crate) mod leader;
+pub(crate) mod jobs;
 mod command;
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
@@ -89,6 +90,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         status::TESTS,
         revoke::TESTS,
         leader::TESTS,
+        jobs::TESTS,
         command::TESTS,
     ]
     .into_iter()

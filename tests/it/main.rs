@@ -18,6 +18,7 @@ mod credentials;
 mod disconnects;
 mod format1;
 mod idempotent;
+mod jobs;
 mod keys;
 mod misuse;
 mod observing;
