@@ -47,6 +47,8 @@ pub(crate) enum Command {
     /// Runs a command while it holds a lock, like flock for many machines
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
+    /// Runs a command at each due time, on one of the machines that run this line
+    Schedule(Schedule),
     /// Lists the locks that are held
     List {
         /// Only keys that begin with this text. It is no pattern
@@ -56,7 +58,7 @@ pub(crate) enum Command {
         #[arg(long, short)]
         watch: bool,
     },
-    /// Shows the holders, the waiters and the saved result of a key
+    /// Shows the holders, the waiters and the saved result of a key, and the last run of a job
     #[command(alias = "status")]
     Show {
         key: String,
@@ -98,6 +100,35 @@ pub(crate) struct Run {
     pub(crate) idempotent: Option<Duration>,
     /// The program and its arguments. No shell reads them
     #[arg(last = true, required = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+#[derive(Args)]
+pub(crate) struct Schedule {
+    /// Names the job. A scheduled function with the same key shares it
+    #[arg(value_parser = name)]
+    pub(crate) key: String,
+    /// Due at each multiple of this time since 1970, such as 15m
+    #[arg(long, value_name = "TIME", value_parser = duration, required_unless_present = "cron", conflicts_with_all = ["cron", "tz"])]
+    pub(crate) every: Option<Duration>,
+    /// Due at these times, such as '0 2 * * *'
+    #[arg(long, value_name = "FIELDS")]
+    pub(crate) cron: Option<String>,
+    /// The time zone of --cron, such as Europe/Berlin
+    #[arg(long, value_name = "ZONE", default_value = "UTC")]
+    pub(crate) tz: String,
+    /// Skips a run that can't start within this time. Default: until the next one is due
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub(crate) start_within: Option<Duration>,
+    /// How often a failing run is tried, over all machines
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    pub(crate) attempts: u32,
+    /// How long others wait after a crash
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
+    pub(crate) ttl: Duration,
+    /// The program and its arguments. No shell reads them. It gets the due time in $DISTLOCK_DUE
+    #[arg(last = true, required = true)]
+    #[allow(clippy::doc_markdown, reason = "this comment is the help text")]
     pub(crate) command: Vec<OsString>,
 }
 

@@ -15,7 +15,7 @@ pub(crate) const LOST: u8 = 76;
 const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
-const NAMES: [(&str, &str); 9] = [
+const NAMES: [(&str, &str); 10] = [
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),
     ("`root_certificates`", "`--cacert`"),
@@ -24,6 +24,7 @@ const NAMES: [(&str, &str); 9] = [
     ("option `prefix`", "option `store-prefix`"),
     ("option `replica_acks`", "option `replica-acks`"),
     ("option `command_timeout`", "option `timeout`"),
+    ("option `start_within`", "option `start-within`"),
     ("option `mode`", "option `read`"),
 ];
 
@@ -47,6 +48,14 @@ impl Failure {
 
     pub(crate) fn silent(code: u8) -> Failure {
         Failure { code, text: None }
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.code == LOST
+    }
+
+    pub(crate) fn into_text(self) -> String {
+        self.text.unwrap_or_default()
     }
 
     /// Prints the message, and returns the exit code.

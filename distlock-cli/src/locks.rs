@@ -49,6 +49,7 @@ async fn list_after(
 
 pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
     let status = locks.status(key).await?;
+    let job = locks.job_status(key).await?;
     let record = match status.result.filter(|_| with_result) {
         Some(_) => locks
             .store()
@@ -62,9 +63,13 @@ pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, outp
         if let (Some(record), Some(Value::Object(result))) = (&record, json.get_mut("result")) {
             result.insert("record".to_owned(), serde_json::from_str(record).unwrap_or_else(|_| record.as_str().into()));
         }
+        if let (Some(job), Value::Object(members)) = (&job, &mut json) {
+            members.insert("job".to_owned(), json::job(job));
+        }
         json
     };
-    output.print(json, || text::status(&status, record.as_deref())).map(|()| 0)
+    let text = || text::status(&status, record.as_deref()) + &job.as_ref().map(text::job).unwrap_or_default();
+    output.print(json, text).map(|()| 0)
 }
 
 pub(crate) async fn revoke(locks: &LockManager, key: &str, output: Output) -> Outcome {

@@ -45,8 +45,12 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
     match command {
         #[cfg(unix)]
         Command::Run(run) => run::run(&store, run).await,
+        #[cfg(unix)]
+        Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
-        Command::Run(_) => Err(Failure::new("`run` needs the process groups of Unix")),
+        Command::Run(_) | Command::Schedule(_) => {
+            Err(Failure::new("`run` and `schedule` need the process groups of Unix"))
+        }
         Command::List { prefix, watch: false } => locks::list(&store.connect().await?, &prefix, output).await,
         Command::List { prefix, watch: true } => locks::watch(&store.connect().await?, &prefix, output).await,
         Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
@@ -69,7 +73,7 @@ fn log(verbose: bool, all_warnings: bool) {
         let has = |field| event.fields().field(field).is_some();
         let is_failure = match *event.level() {
             Level::ERROR => !has("held_for"),
-            Level::WARN => all_warnings || has("result") && has("error"),
+            Level::WARN => all_warnings || has("skipped") || has("result") && has("error"),
             _ => false,
         };
         event.is_event() && event.target() == "distlock" && (verbose || is_failure)

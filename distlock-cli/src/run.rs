@@ -2,6 +2,7 @@
 
 mod job;
 mod group;
+mod schedule;
 pub(crate) mod supervisor;
 mod signals;
 mod terminal;
@@ -10,9 +11,11 @@ use std::cell::{Cell, OnceCell};
 use std::pin::pin;
 use std::time::Duration;
 
-use distlock::{Lease, LockError, LockManager, LockRequest, LostReason, Mode, OnLost};
+use distlock::{Lease, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason, Mode, OnLost};
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use self::job::Job;
+pub(crate) use self::schedule::schedule;
 use self::signals::{Signals, end_by, exit_code, suspend};
 use crate::arguments::{Run, Store};
 use crate::failure::{Failure, Outcome, note};
@@ -32,10 +35,7 @@ enum Phase {
 }
 
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
-    let builder = store.builder()?;
-    if unquoted(&store.url()?).to_ascii_lowercase().starts_with("memory:") {
-        note("warning: `memory://` excludes nothing outside this process; use the URL of a shared store");
-    }
+    let builder = builder(store)?;
     // The wait also covers an outage at the start.
     let locks =
         if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };
@@ -73,11 +73,20 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     Ok(code)
 }
 
+fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
+    let builder = store.builder()?;
+    if unquoted(&store.url()?).to_ascii_lowercase().starts_with("memory:") {
+        note("warning: `memory://` excludes nothing outside this process; use the URL of a shared store");
+    }
+    Ok(builder)
+}
+
 async fn call(locks: &LockManager, run: &Run, phase: &Cell<Phase>) -> Outcome {
     let held = OnceCell::new();
     let work = async {
         let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
-        let ended = job::run(run, held.get_or_init(|| lease), |group| phase.set(Phase::Running(group))).await;
+        let job = Job { command: &run.command, ttl: run.ttl, due: None };
+        let ended = job::run(&job, held.get_or_init(|| lease), |group| phase.set(Phase::Running(group))).await;
         phase.set(Phase::Ended);
         // Only a success is saved.
         ended.and_then(|code| if code == 0 { Ok(()) } else { Err(Failure::silent(code)) })

@@ -1,6 +1,6 @@
 //! Locks as JSON. Scripts rely on these names, so members may only be added.
 
-use distlock::{Holder, LockMode, LockStatus, Waiter};
+use distlock::{Holder, JobStatus, LockMode, LockStatus, Waiter};
 use serde_json::{Value, json};
 
 use crate::output::timestamp;
@@ -11,6 +11,16 @@ pub(super) fn status(status: &LockStatus) -> Value {
         "holders": status.holders.iter().map(holder).collect::<Value>(),
         "waiters": status.waiters.iter().map(waiter).collect::<Value>(),
         "result": status.result.map(|result| json!({ "expires": result.expires.and_then(timestamp) })),
+    })
+}
+
+pub(super) fn job(job: &JobStatus) -> Value {
+    json!({
+        "schedule": job.schedule,
+        "last_due": job.last_due.and_then(timestamp),
+        "last_end": job.last_end.and_then(timestamp),
+        "last_error": job.last_error,
+        "last_success": job.last_success.and_then(timestamp),
     })
 }
 

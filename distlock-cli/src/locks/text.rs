@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use distlock::{Holder, LockMode, LockStatus, SavedResult};
+use distlock::{Holder, JobStatus, LockMode, LockStatus, SavedResult};
 
 use super::json;
 use crate::output::{brief, printable, table, timestamp};
@@ -45,6 +45,18 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
     }
     parts.extend(record.map(|record| printable(record) + "\n"));
     parts.join("\n")
+}
+
+pub(super) fn job(job: &JobStatus) -> String {
+    let time = |time: Option<SystemTime>| time.and_then(timestamp).unwrap_or_else(|| "never".to_owned());
+    let outcome = job.last_error.as_ref().map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
+    let last = format!("due {}, ended {}, {outcome}", time(job.last_due), time(job.last_end));
+    let rows = [
+        ("schedule", job.schedule.clone()),
+        ("last run", if job.last_due.is_some() { last } else { time(None) }),
+        ("last success", time(job.last_success)),
+    ];
+    format!("\n{}", table(rows.map(|(name, value)| [name.to_owned(), value])))
 }
 
 pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {

@@ -1,6 +1,5 @@
 //! The command and its descendants, in a process group of their own.
 
-use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -9,6 +8,7 @@ use distlock::Lease;
 use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
 
+use super::job::Job;
 use super::signals::{exit_code, reset, suspend};
 use super::supervisor::Supervisor;
 use super::terminal::Terminal;
@@ -27,11 +27,12 @@ pub(super) struct Group {
 }
 
 impl Group {
-    pub(super) fn start(line: &[OsString], lease: &Lease, supervisor: &Supervisor) -> Result<Group, Failure> {
-        let (program, arguments) = line.split_first().ok_or_else(|| Failure::new("no command is given"))?;
+    pub(super) fn start(job: &Job<'_>, lease: &Lease, supervisor: &Supervisor) -> Result<Group, Failure> {
+        let (program, arguments) = job.command.split_first().ok_or_else(|| Failure::new("no command is given"))?;
         let mut command = Command::new(program);
         command.args(arguments).process_group(0).env("DISTLOCK_KEY", lease.key()).env_remove("DISTLOCK_FENCING_TOKEN");
         command.envs(lease.fencing_token().map(|token| ("DISTLOCK_FENCING_TOKEN", token.to_string())));
+        command.envs(job.due.map(|due| ("DISTLOCK_DUE", humantime::format_rfc3339_seconds(due).to_string())));
         // Descendants that outlive their parents become our children, so we learn when the last one has ended.
         #[cfg(target_os = "linux")]
         process::set_child_subreaper(Some(process::getpid())).map_err(io::Error::from)?;

@@ -1,6 +1,7 @@
 //! Keeps a command within its lease.
 
-use std::time::Duration;
+use std::ffi::OsString;
+use std::time::{Duration, SystemTime};
 
 use distlock::{Lease, LostReason};
 use rustix::process::{Pid, Signal};
@@ -9,19 +10,24 @@ use tokio::time::sleep;
 
 use super::group::Group;
 use super::supervisor::{Supervisor, now};
-use crate::arguments::Run;
 use crate::failure::{Failure, LOST, Outcome};
 
 /// The longest time from SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
 
+pub(super) struct Job<'a> {
+    pub(super) command: &'a [OsString],
+    pub(super) ttl: Duration,
+    pub(super) due: Option<SystemTime>,
+}
+
 /// Runs the command until its process group is empty. `started` gets the group.
-pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> Outcome {
+pub(super) async fn run(job: &Job<'_>, lease: &Lease, started: impl FnOnce(Pid)) -> Outcome {
     let (mut children, mut supervisor) = (signal(SignalKind::child())?, Supervisor::start()?);
-    let mut deadline = last_moment(lease, run.ttl);
+    let mut deadline = last_moment(lease, job.ttl);
     supervisor.kill_at(deadline);
     lease.ensure_held()?;
-    let mut group = Group::start(&run.command, lease, &supervisor)?;
+    let mut group = Group::start(job, lease, &supervisor)?;
     started(group.id);
     let mut is_stopping = false;
     let code = loop {
@@ -35,8 +41,8 @@ pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> 
         }
         if !is_stopping {
             // Renewals keep more than half of the ttl. With a quarter left they have failed, and the command needs its time to end.
-            is_stopping = lease.remaining() < run.ttl / 4 || now() >= deadline;
-            deadline = if is_stopping { stop(&group, deadline) } else { deadline.max(last_moment(lease, run.ttl)) };
+            is_stopping = lease.remaining() < job.ttl / 4 || now() >= deadline;
+            deadline = if is_stopping { stop(&group, deadline) } else { deadline.max(last_moment(lease, job.ttl)) };
         }
         supervisor.kill_at(deadline);
         // The supervisor does the same, also if this process is paused or killed.
@@ -50,7 +56,7 @@ pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> 
         tokio::select! {
             _ = children.recv() => {}
             _ = lease.lost(), if !is_lost => {}
-            () = sleep(left.min(run.ttl / 16)) => {}
+            () = sleep(left.min(job.ttl / 16)) => {}
         }
     };
     let was_stopped = is_stopping || now() >= deadline;
@@ -62,7 +68,7 @@ pub(super) async fn run(run: &Run, lease: &Lease, started: impl FnOnce(Pid)) -> 
     if was_stopped {
         return Err(Failure::with(
             LOST,
-            format!("lock `{}` wasn't renewed in time, so the command was stopped", run.key),
+            format!("lock `{}` wasn't renewed in time, so the command was stopped", lease.key()),
         ));
     }
     Ok(code)

@@ -13,6 +13,7 @@ mod doctor;
 mod input;
 mod output;
 mod run;
+mod schedule;
 
 use std::process::Stdio;
 
