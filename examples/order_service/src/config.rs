@@ -54,7 +54,7 @@ pub struct ServeConfig {
     /// provider's list. Default: twice the provider's time-out, and 5 seconds that may pass before the request is sent.
     #[arg(long, env = "SETTLE_AFTER", value_parser = humantime::parse_duration)]
     pub settle_after: Option<Duration>,
-    /// How often the reconciliation runs, on one of all instances. At once where it is overdue.
+    /// How often the reconciliation runs, on one of all instances. `24h` means at midnight of UTC.
     #[arg(long, env = "RECONCILE_EVERY", default_value = "24h", value_parser = some_time)]
     pub reconcile_every: Duration,
     /// The name that others read when this instance holds a lock.

@@ -30,8 +30,3 @@ CREATE TABLE IF NOT EXISTS stock (
     -- Only `by_version` in `alternatives.rs` needs this.
     version BIGINT NOT NULL DEFAULT 0
 );
-
-CREATE TABLE IF NOT EXISTS jobs (
-    name TEXT PRIMARY KEY,
-    done_at BIGINT NOT NULL
-);

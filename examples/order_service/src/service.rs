@@ -42,10 +42,7 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
     let app = Arc::new(App::connect(config).await?);
     println!("listening on http://{}", listener.local_addr()?);
 
-    let nightly = tokio::spawn({
-        let app = app.clone();
-        async move { reconcile::every(&app, app.config.reconcile_every).await }
-    });
+    tokio::spawn(reconcile::nightly(app.clone()));
     let (tell, told) = oneshot::channel::<()>();
     let server = axum::serve(listener, router(app.clone())).with_graceful_shutdown(async move {
         // That its other end is gone is what it tells.
@@ -57,7 +54,6 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
         () = told_to_end() => {}
     }
     drop(tell);
-    nightly.abort();
     // A client that sends half of a request would hold it up for ever.
     let patience = app.config.provider_timeout.saturating_add(AFTER_THE_LAST_PAYMENT);
     let (outcome, ()) =

@@ -1,7 +1,6 @@
 //! Each route in a few lines: what is asked is read, and what comes of it is told.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -140,7 +139,7 @@ pub(super) async fn reserve(State(app): Shared, Id(sku): Id, Body(reservation): 
 
 /// The nightly job by hand, however long ago it was done.
 pub(super) async fn reconcile(State(app): Shared) -> Result<Json<Report>, Error> {
-    reconcile::reconcile(&app, Duration::ZERO).await.map(Json)
+    reconcile::reconcile(&app).await.map(Json)
 }
 
 /// Of this instance and its database. The locks are not asked: reading goes on without them, and a restart brings none back.

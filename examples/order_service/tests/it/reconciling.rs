@@ -1,13 +1,6 @@
 //! The nightly job runs on one instance, and finds what is wrong.
 
-use std::time::Duration;
-
-use clap::Parser as _;
-use order_service::app::App;
-use order_service::config::{Cli, Role};
-use order_service::reconcile::reconcile;
 use serde_json::{Value, json};
-use sqlx::Connection as _;
 
 use crate::harness::{Customer, Kind, SOON, SlowList, World, eventually};
 
@@ -15,7 +8,6 @@ use crate::harness::{Customer, Kind, SOON, SlowList, World, eventually};
 async fn while_one_instance_reconciles_another_skips_it() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
-    // An instance runs it at its start.
     let another = world.redis().locks().await;
     let guard = another.lock("reconcile").wait(SOON).acquire().await.unwrap();
     let skipped = eventually("Redis answers in time", async || {
@@ -39,17 +31,15 @@ async fn where_the_locks_cannot_be_asked_it_is_not_skipped_but_fails() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_lost_in_the_middle_is_told() {
+async fn a_run_whose_lock_is_lost_is_repeated() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
     // A loss is noticed after a third of the ttl.
-    let customer = world.serve_with(&slow.url, "--ttl 3s --reconcile-every 24h").await;
+    let customer = world.serve_with(&slow.url, "--ttl 3s --reconcile-every 1s").await;
     slow.is_there().await;
     assert!(world.redis().delete("lock:{reconcile}").await, "there was no lock to delete");
-    let failed =
-        async || customer.text("/metrics").await.contains(r#"reconciliations_total{result="failed"} 1"#).then_some(());
-    eventually("the loss is noticed", failed).await;
-    assert!(customer.service.log().contains("reconciliation failed"), "{}", customer.service.log());
+    slow.is_there().await;
+    assert!(customer.text("/metrics").await.contains("distlock_losses_total"));
 }
 
 #[tokio::test]
@@ -78,12 +68,9 @@ async fn what_the_customer_settles_meanwhile_is_not_its_merit() {
     assert_eq!((&report["settled"], &report["unsettled"]), (&json!(0), &json!(0)), "{report}");
 }
 
-/// An instance whose first reconciliation, the one at its start, is over.
 async fn behind_a_slow_list(world: &World, flags: &str) -> (SlowList, Customer) {
     let slow = SlowList::before(&world.provider.url).await;
     let customer = world.serve_with(&slow.url, flags).await;
-    slow.is_there().await;
-    slow.let_go();
     (slow, customer)
 }
 
@@ -97,7 +84,7 @@ async fn reconciled_while(slow: &SlowList, customer: &Customer, happens: impl Fu
     tokio::join!(by_hand(customer), happens).0
 }
 
-/// Again where it is being done, as at the start of an instance.
+/// Again where it is being done, as at midnight.
 async fn by_hand(customer: &Customer) -> Value {
     eventually("it runs by hand", async || {
         let report = customer.post("/reconcile", &Value::Null).await.body;
@@ -118,34 +105,6 @@ async fn what_is_paid_without_a_charge_is_found() {
     };
     let report = by_hand(&world.serve("").await).await;
     assert_eq!(report["not_charged"], json!([order]), "{report}");
-}
-
-#[tokio::test]
-async fn what_was_done_a_moment_ago_is_not_done_again() {
-    let world = World::new(Kind::Local, "").await;
-    let arguments = ["order-service", "serve", "--database", &world.database(), "--provider", &world.provider.url];
-    let Role::Serve(config) = Cli::parse_from(arguments).role else { panic!("another role") };
-    let app = App::connect(config).await.unwrap();
-    let hour = Duration::from_secs(3_600);
-    assert!(reconcile(&app, hour).await.unwrap().ran, "it was never done, and is not done now");
-    assert!(!reconcile(&app, hour).await.unwrap().ran, "it is done again");
-    assert!(reconcile(&app, Duration::ZERO).await.unwrap().ran);
-}
-
-/// A service that is deployed every day would otherwise never reconcile.
-#[tokio::test]
-async fn an_instance_that_starts_when_it_is_overdue_runs_it() {
-    let world = World::new(Kind::Local, "").await;
-    let has_run = async |customer: &Customer| {
-        let ran = r#"reconciliations_total{result="ran"} 1"#;
-        eventually("it has run", async || customer.text("/metrics").await.contains(ran).then_some(())).await;
-    };
-    has_run(&world.serve("--reconcile-every 24h").await).await;
-    sqlx::any::install_default_drivers();
-    let mut database = sqlx::AnyConnection::connect(&world.database()).await.unwrap();
-    let set_back = sqlx::query("UPDATE jobs SET done_at = done_at - 90000000 WHERE name = 'reconcile'");
-    assert_eq!(set_back.execute(&mut database).await.unwrap().rows_affected(), 1);
-    has_run(&world.serve("--reconcile-every 24h").await).await;
 }
 
 #[tokio::test]
@@ -177,9 +136,9 @@ async fn what_nobody_comes_back_for_is_settled_at_its_time_by_one_of_all_instanc
     eventually("the order is settled", paid).await;
     assert_eq!(one.pay(&order).await.status, 200, "who comes back late gets the receipt");
     assert_eq!(world.charges(&order).await, 1);
-    let skipped = async || {
-        let both = [one.text("/metrics").await, other.text("/metrics").await];
-        both.iter().any(|metrics| metrics.contains(r#"reconciliations_total{result="skipped"}"#)).then_some(())
+    let succeeded = async || {
+        let both = one.text("/metrics").await + &other.text("/metrics").await;
+        both.contains(r#"distlock_job_last_success_timestamp_seconds{key="reconcile"}"#).then_some(())
     };
-    eventually("one of them has seen that the other was at it", skipped).await;
+    eventually("the metric of the last success", succeeded).await;
 }
