@@ -131,3 +131,20 @@ groups:
           description: >-
             It is left to expire, and whoever wants that key waits for the rest of the time to live. The server did not answer for
             long, or the process was ended before it did.
+
+      - alert: DistlockJobFailed
+        expr: sum by (job, key, result) (increase(distlock_job_runs_total{result!="succeeded"}[10m])) > 0
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A run of {{ $labels.key }} has the result {{ $labels.result }}"
+          description: The log has the due time and the error.
+
+      - alert: DistlockJobOverdue
+        expr: time() > max by (job, key) (distlock_job_overdue_timestamp_seconds)
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.key }} has stopped running"
+          description: A due time has passed without a success, and the next one has come.

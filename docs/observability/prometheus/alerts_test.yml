@@ -211,3 +211,30 @@ tests:
             exp_annotations:
               summary: pay couldn't save a result
               description: Retries get an error, or repeat the work. The log has the key and the cause.
+
+  - name: a job fails, and is overdue once no replica knows of a success
+    interval: 1m
+    input_series:
+      - series: distlock_job_runs_total{job="shop", key="report", result="failed"}
+        values: 0x4 1x30
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="a"}
+        values: 60x30
+      - series: distlock_job_overdue_timestamp_seconds{job="shop", key="report", instance="b"}
+        values: 900x30
+    alert_rule_test:
+      - { eval_time: 20m, alertname: DistlockJobFailed }
+      - eval_time: 6m
+        alertname: DistlockJobFailed
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: shop, key: report, result: failed }
+            exp_annotations:
+              summary: A run of report has the result failed
+              description: The log has the due time and the error.
+      - { eval_time: 14m, alertname: DistlockJobOverdue }
+      - eval_time: 25m
+        alertname: DistlockJobOverdue
+        exp_alerts:
+          - exp_labels: { severity: page, job: shop, key: report }
+            exp_annotations:
+              summary: report has stopped running
+              description: A due time has passed without a success, and the next one has come.
