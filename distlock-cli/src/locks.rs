@@ -49,7 +49,8 @@ async fn list_after(
 
 pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
     let status = locks.status(key).await?;
-    let job = locks.job_status(key).await?;
+    // A user whose rights are limited to some keys may not see this one.
+    let job = locks.job_status(key).await.inspect_err(|_| note("can't tell whether this is a job")).unwrap_or_default();
     let record = match status.result.filter(|_| with_result) {
         Some(_) => locks
             .store()

@@ -26,12 +26,12 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
     let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &running)));
     let (mut shutdown, mut is_ending) = (pin!(locks.shutdown(DEADLINE)), false);
     loop {
-        // The shutdown comes first, so that a command that the signal ends counts as interrupted, and not as failed.
+        // The signal and the shutdown come first, so that a command that the signal ends counts as interrupted, and not as failed.
         let signal = tokio::select! {
             biased;
             () = &mut shutdown, if is_ending => return Ok(0),
-            ended = &mut schedule => break ended?,
             signal = signals.next() => signal,
+            ended = &mut schedule => break ended?,
         };
         is_ending |= ENDING.contains(&signal);
         match running.get() {
