@@ -52,7 +52,7 @@ impl LockRequest {
     /// # Errors
     ///
     /// Only those that each run would repeat: [`LockError::InvalidKey`], [`LockError::InvalidOption`] (also for `wait`, `retry`, `min_hold`,
-    /// shared locks and Redlock), and those that tell of another use of the job's keys. Failures of the store are logged.
+    /// `watchdog(false)`, shared locks and Redlock), and those that tell of another use of the job's keys. Failures of the store are logged.
     ///
     /// # Cancel safety
     ///

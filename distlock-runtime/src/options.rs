@@ -222,6 +222,7 @@ impl Options {
             (self.retry.is_some(), "retry", "to repeat a failed run, give the schedule `attempts`"),
             (self.mode == Some(Mode::Read), "mode", "the runs of a job never overlap; leave it out"),
             (self.permits.is_some(), "permits", "the runs of a job never overlap; leave it out"),
+            (self.no_watchdog, "watchdog", "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`"),
             (self.min_hold.is_some(), "min_hold", "each due time runs once without it; leave it out"),
         ];
         match given.into_iter().find(|(is_given, ..)| *is_given) {

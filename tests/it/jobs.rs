@@ -51,9 +51,12 @@ async fn a_job_that_can_never_run_returns_the_reason() {
     assert!(shop.configured("0 2 * *").await.unwrap_err().to_string().contains("five fields"));
     assert!(shop.clone().report(7, String::new(), (0, '!')).await.unwrap_err().to_string().contains("`every`"));
     let lock = || shop.locks.lock("k");
-    for (request, cause) in
-        [(lock().retry(3), "`attempts`"), (lock().permits(2), "overlap"), (shop.locks.lock("k".repeat(1_015)), "1024")]
-    {
+    for (request, cause) in [
+        (lock().retry(3), "`attempts`"),
+        (lock().permits(2), "overlap"),
+        (lock().watchdog(false), "`max_hold`"),
+        (shop.locks.lock("k".repeat(1_015)), "1024"),
+    ] {
         let ended = request.schedule(Schedule::every(LONG), |_| pending::<Result<(), String>>()).await;
         let error = ended.unwrap_err().to_string().replace(',', "");
         assert!(error.contains(cause), "{error}");

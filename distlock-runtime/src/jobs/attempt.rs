@@ -51,6 +51,8 @@ impl Attempt<'_> {
             match self.ask(wait, work).await {
                 Ok(outcome) => return Ok(Some(outcome)),
                 Err(LockError::Busy { .. }) => self.saw_run(end_of_wait),
+                // The store has refused the outcome, and keeps a tombstone in its place.
+                Err(LockError::UnreadableResult { .. }) => return Ok(None),
                 Err(error) => self.job.recover(error).await?,
             }
             if self.time_left().is_zero() {
@@ -76,7 +78,7 @@ impl Attempt<'_> {
         let request = if number == 1 { job.lock(due) } else { job.lock(format_args!("{due}/{number}")) };
         let outcome = decode(&request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await?);
         if decided.get().is_some() {
-            job.record(due, &outcome).await;
+            job.record(due, number, &outcome).await;
         }
         Ok(outcome)
     }

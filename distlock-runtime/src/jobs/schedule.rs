@@ -13,7 +13,7 @@ use crate::options::Options;
 const MOST_ATTEMPTS: u32 = 100;
 
 /// The clocks of the replicas may differ by this much, also if the job is due each second.
-const SKEW: Duration = Duration::from_secs(3_600);
+pub(super) const SKEW: Duration = Duration::from_secs(3_600);
 
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 

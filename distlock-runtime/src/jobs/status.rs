@@ -2,8 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use futures_util::TryFutureExt;
 use serde_json::{Value, json};
 
+use super::schedule::SKEW;
 use super::{Job, NAME, now};
 use crate::clock::from_unix_millis;
 use crate::events::Outcome;
@@ -38,7 +40,8 @@ pub struct JobStatus {
 impl LockManager {
     /// Tells when the [scheduled job](LockRequest::schedule) with this key last ran. Returns `None` if no process has scheduled it.
     ///
-    /// The status is written after a run's outcome, so it misses a run whose process crashes in between.
+    /// The status is written after a run's outcome, so it misses a run whose process crashes in between. A crash while it is
+    /// being replaced erases it until the next run or start.
     ///
     /// # Errors
     ///
@@ -69,7 +72,8 @@ impl LockManager {
 }
 
 impl Job {
-    /// Returns since when the job has had this schedule. No earlier due time is made up for.
+    /// Returns up to when no due time is made up for: the job had another schedule, or that run is done. Another schedule may have kept its
+    /// outcome for a shorter time.
     pub(super) async fn register(&self) -> Result<u64, LockError> {
         let start = now();
         let mut has_failed = false;
@@ -86,31 +90,39 @@ impl Job {
         };
         let since = number(&status, "/since").unwrap_or(start).min(start);
         self.report_success(number(&status, "/success/due").unwrap_or(0).max(since), number(&status, "/success/ended"));
-        Ok(since)
+        Ok(number(&status, "/done").unwrap_or(0).max(since).min(start))
     }
 
     async fn register_once(&self, start: u64) -> Result<Value, LockError> {
         let new = json!({ "schedule": self.schedule.to_string(), "since": start });
-        let status = save(self.lock("status"), new.clone()).await?;
-        if self.has_schedule(&status) {
-            return Ok(status);
+        match save(self.lock("status"), new.clone()).await {
+            Ok(status) if self.has_schedule(&status) => return Ok(status),
+            Ok(_) | Err(LockError::UnreadableResult { .. }) => {}
+            Err(error) => return Err(error),
         }
         self.change_status(|old| if self.has_schedule(&old) { old } else { merged(old, new) }).await
     }
 
     /// Notes an outcome that this replica has decided, and reports the due times before it that nobody has reached.
-    pub(super) async fn record(&self, due: u64, outcome: &Outcome) {
+    pub(super) async fn record(&self, due: u64, attempt: u32, outcome: &Outcome) {
         let mut skipped = 0;
         let change = |old: Value| {
             let reached = number(&old, "/reached").max(number(&old, "/since")).filter(|_| self.has_schedule(&old));
             let missed = self.schedule.after(reached.unwrap_or(due)).take_while(|missed| *missed < due);
             skipped = missed.take(MOST_SKIPPED).count();
             let run = merged(encode(outcome), json!({ "due": due }));
-            let news = match outcome {
-                Outcome::Succeeded { .. } => json!({ "reached": due, "last": run, "success": run }),
-                Outcome::Failed { .. } => json!({ "reached": due, "last": run }),
-                Outcome::Skipped => json!({ "reached": due }),
-            };
+            let has_failed = matches!(outcome, Outcome::Failed { .. });
+            let news = [
+                ("reached", "/reached", json!(due), true),
+                ("done", "/done", json!(due), !has_failed || attempt == self.schedule.attempts),
+                ("last", "/last/due", run.clone(), !matches!(outcome, Outcome::Skipped)),
+                ("success", "/success/due", run, matches!(outcome, Outcome::Succeeded { .. })),
+            ];
+            // A late run sets nothing back. A due time far ahead comes from a wrong clock.
+            let has_later =
+                |path| number(&old, path).is_some_and(|later| later > due && later <= now() + SKEW.as_secs());
+            let news = news.into_iter().filter(|(_, path, _, applies)| *applies && !has_later(path));
+            let news = news.map(|(name, _, value, _)| (name, value)).collect();
             // The store may have been emptied.
             merged(merged(json!({ "schedule": self.schedule.to_string(), "since": due - 1 }), old), news)
         };
@@ -123,9 +135,19 @@ impl Job {
     /// No store replaces a result, so this forgets the old one. The lock keeps others from finding the gap.
     async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
         let replace = async {
-            let new = change(read(self.lock("status")).await?.unwrap_or_default());
-            self.engine.forget(&Key::new(format!("{}@status", self.name))?).await?;
-            save(self.lock("status"), new).await
+            let new = change(match read(self.lock("status")).await {
+                Err(LockError::UnreadableResult { .. }) => Value::Null,
+                old => old?.unwrap_or_default(),
+            });
+            let key = Key::new(format!("{}@status", self.name))?;
+            let write = || self.engine.forget(&key).and_then(|_| save(self.lock("status"), new.clone()));
+            // The old status may be gone, so this goes on for as long as the lock is held.
+            loop {
+                match write().await {
+                    Err(error) if error.is_transient() => self.recover(error).await?,
+                    written => return written,
+                }
+            }
         };
         Box::pin(self.lock("status").wait(WAIT).run(replace)).await
     }
