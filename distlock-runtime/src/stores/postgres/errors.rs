@@ -42,8 +42,12 @@ pub(super) fn is_connection_limit(error: &StoreError) -> bool {
     error.to_string().contains(LOWER_POOL_SIZE)
 }
 
+const BLOCKED: &str = "another transaction has locked a row or a table of distlock";
+
+/// The copy of an error, which each member of a batch gets, has only the text.
 pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
-    db_error(error).is_some_and(|error| *error.code() == SqlState::LOCK_NOT_AVAILABLE)
+    db_error(error)
+        .map_or_else(|| error.to_string().contains(BLOCKED), |error| *error.code() == SqlState::LOCK_NOT_AVAILABLE)
 }
 
 /// What the server itself has said.
@@ -73,9 +77,7 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         &SqlState::READ_ONLY_SQL_TRANSACTION => {
             StoreError::transient(format!("{address} takes no writes, as a standby does: {message}"))
         }
-        &SqlState::LOCK_NOT_AVAILABLE => {
-            StoreError::transient(format!("{text}; another transaction has locked a row or a table of distlock"))
-        }
+        &SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!("{text}; {BLOCKED}")),
         &SqlState::CHARACTER_NOT_IN_REPERTOIRE => StoreError::permanent(format!(
             "{address} can't keep this text, which has a character with the number 0: {message}"
         )),
