@@ -82,17 +82,17 @@ fn a_changed_schedule_starts_nothing_early() {
 #[test]
 fn a_run_of_the_old_schedule_counts_for_the_new_one() {
     script(async |world| {
-        let rare = || Schedule::every(10 * HOUR);
-        until(590 * MINUTE).await;
+        let rare = || Schedule::every(12 * HOUR);
+        until(710 * MINUTE).await;
         let old = world.start(0, 60, (hourly(), SECOND), || Ok(())).await;
         sleep(MINUTE).await;
         let new = world.join(1, rare(), SECOND).await;
-        until(610 * MINUTE).await;
+        until(730 * MINUTE).await;
         tokio::join!(old.shut_down(MINUTE), new.shut_down(MINUTE));
         // The hourly outcome has expired.
-        until(1_000 * MINUTE).await;
+        until(1_200 * MINUTE).await;
         world.join(2, rare(), SECOND).await;
-        assert_eq!(world.dues_at(1_010).await, [600]);
+        assert_eq!(world.dues_at(1_210).await, [720]);
     });
 }
 
