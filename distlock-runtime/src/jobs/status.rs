@@ -105,11 +105,9 @@ impl Job {
 
     /// Notes an outcome that this replica has decided, and reports the due times before it that nobody has reached.
     pub(super) async fn record(&self, due: u64, attempt: u32, outcome: &Outcome) {
-        let mut skipped = 0;
+        let mut reached = None;
         let change = |old: Value| {
-            let reached = number(&old, "/reached").max(number(&old, "/since")).filter(|_| self.has_schedule(&old));
-            let missed = self.schedule.after(reached.unwrap_or(due)).take_while(|missed| *missed < due);
-            skipped = missed.take(MOST_SKIPPED).count();
+            reached = number(&old, "/reached").max(number(&old, "/since")).filter(|_| self.has_schedule(&old));
             let run = merged(encode(outcome), json!({ "due": due }));
             let has_failed = matches!(outcome, Outcome::Failed { .. });
             let news = [
@@ -127,9 +125,22 @@ impl Job {
             merged(merged(json!({ "schedule": self.schedule.to_string(), "since": due - 1 }), old), news)
         };
         match self.change_status(change).await {
-            Ok(_) => self.log.missed(due, skipped),
+            Ok(_) => self.log.missed(due, self.skipped_between(reached.unwrap_or(due), due).await),
             Err(error) => self.log.status_not_saved(&error),
         }
+    }
+
+    /// The status lacks a run that still goes on, and one whose process has crashed after saving its outcome. Neither was skipped.
+    async fn skipped_between(&self, reached: u64, due: u64) -> usize {
+        let locks = LockManager { engine: self.engine.clone() };
+        let mut missed = self.schedule.after(reached).take_while(|missed| *missed < due).take(MOST_SKIPPED);
+        while let Some(first) = missed.next() {
+            let found = locks.status(format!("{}@{first}", self.name)).await;
+            if !found.is_ok_and(|found| found.result.is_some() || found.is_held()) {
+                return 1 + missed.count();
+            }
+        }
+        0
     }
 
     /// No store replaces a result, so this forgets the old one. The lock keeps others from finding the gap.

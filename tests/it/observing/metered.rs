@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{LockError, LockManager, Schedule, distributed_lock};
 use harness::eventually::eventually;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
 use crate::calls::{Body, SHORT};
+use crate::fixture::LONG;
 
 /// Of a metric: the function, its name, and its result.
 type Series = (String, String, String);
@@ -39,7 +40,10 @@ impl Said {
             let label =
                 |name: &str| key.labels().find(|label| label.key() == name).map(|label| label.value().to_owned());
             assert!(key.labels().all(|label| !label.value().contains("gauged:")), "no key in a label: {key:?}");
-            let Some(function) = label("function").filter(|_| key.name().starts_with("distlock")) else { continue };
+            let Some(function) = label("function").or(label("key")).filter(|_| key.name().starts_with("distlock"))
+            else {
+                continue;
+            };
             #[allow(clippy::cast_precision_loss, reason = "small numbers")]
             let value = match value {
                 DebugValue::Counter(count) => count as f64,
@@ -170,4 +174,35 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
         (said.value("distlock_calls_dropped_total", ""), said.value("distlock_results_unsaved_total", "")),
         (1.0, 1.0)
     );
+}
+
+/// The first run outlasts two periods. So one later due time is skipped, or more on a slow machine, but never its own.
+#[tokio::test]
+async fn each_due_time_of_a_job_is_counted_once() {
+    Said::begin();
+    let (locks, dues) = (LockManager::in_memory(), Mutex::new(Vec::new()));
+    let replica = || {
+        locks.lock("counted-job").schedule(Schedule::every(Duration::from_secs(1)), |run| {
+            dues.lock().unwrap().push(run.due);
+            let is_first = dues.lock().unwrap().len() == 1;
+            async move {
+                if !is_first {
+                    return Ok(());
+                }
+                tokio::time::sleep(Duration::from_millis(2_500)).await; // This is the work.
+                Err("no paper")
+            }
+        })
+    };
+    let count = |result| Said::about("counted-job").value("distlock_job_runs_total", result);
+    let shutdown = async {
+        eventually("a success", async || count("succeeded") > 0.0).await;
+        locks.shutdown(LONG).await;
+    };
+    let (first, second, ()) = tokio::join!(replica(), replica(), shutdown);
+    first.and(second).unwrap();
+    let dues = dues.into_inner().unwrap();
+    let runs = f64::from(u32::try_from(dues.len()).unwrap());
+    let skipped = dues.last().unwrap().duration_since(dues[0]).unwrap().as_secs_f64() + 1.0 - runs;
+    assert_eq!(["failed", "succeeded", "skipped"].map(count).to_vec(), [1.0, runs - 1.0, skipped]);
 }
