@@ -79,6 +79,6 @@ fn log(verbose: bool, all_warnings: bool) {
         event.is_event() && event.target() == "distlock" && (verbose || is_failure)
     });
     tracing_subscriber::registry()
-        .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).with_filter(filter))
+        .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).log_internal_errors(false).with_filter(filter))
         .init();
 }

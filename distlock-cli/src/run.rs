@@ -14,7 +14,7 @@ use std::time::Duration;
 use distlock::{Lease, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason, Mode, OnLost};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use self::job::Job;
+use self::group::Job;
 pub(crate) use self::schedule::schedule;
 use self::signals::{Signals, end_by, exit_code, suspend};
 use crate::arguments::{Run, Store};

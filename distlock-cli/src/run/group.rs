@@ -1,14 +1,15 @@
 //! The command and its descendants, in a process group of their own.
 
+use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use distlock::Lease;
 use rustix::io::Errno;
 use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
 
-use super::job::Job;
 use super::signals::{exit_code, reset, suspend};
 use super::supervisor::Supervisor;
 use super::terminal::Terminal;
@@ -16,6 +17,12 @@ use crate::failure::Failure;
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
+
+pub(super) struct Job<'a> {
+    pub(super) command: &'a [OsString],
+    pub(super) ttl: Duration,
+    pub(super) due: Option<SystemTime>,
+}
 
 pub(super) struct Group {
     /// That of the command, too.

@@ -1,25 +1,18 @@
 //! Keeps a command within its lease.
 
-use std::ffi::OsString;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use distlock::{Lease, LostReason};
 use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::group::Group;
+use super::group::{Group, Job};
 use super::supervisor::{Supervisor, now};
 use crate::failure::{Failure, LOST, Outcome};
 
 /// The longest time from SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
-
-pub(super) struct Job<'a> {
-    pub(super) command: &'a [OsString],
-    pub(super) ttl: Duration,
-    pub(super) due: Option<SystemTime>,
-}
 
 /// Runs the command until its process group is empty. `started` gets the group.
 pub(super) async fn run(job: &Job<'_>, lease: &Lease, started: impl FnOnce(Pid)) -> Outcome {

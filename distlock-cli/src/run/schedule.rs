@@ -7,10 +7,11 @@ use std::time::Duration;
 use distlock::{JobRun, LockError, OnLost, Schedule};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::job::{self, Job};
+use super::group::Job;
+use super::job;
 use super::signals::{Signals, suspend};
 use crate::arguments::{self, Store};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, note};
 
 const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
@@ -19,7 +20,13 @@ const DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
-    let locks = super::builder(store)?.build().await?;
+    let locks = match super::builder(store)?.build().await {
+        Err(error) if error.is_transient() => {
+            note(&format!("{error}; waiting for the store"));
+            store.builder()?.build_lazy()?
+        }
+        connected => connected?,
+    };
     let (mut signals, running) = (Signals::listen()?, Cell::new(None));
     // The job ends the command itself, and the lock is released only after that.
     let request = locks.lock(&arguments.key).ttl(arguments.ttl).on_lost(OnLost::Finish).fencing_token(true);
@@ -55,16 +62,19 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
 
 async fn run(arguments: &arguments::Schedule, run: JobRun, running: &Cell<Option<Pid>>) -> Result<(), String> {
     let job = Job { command: &arguments.command, ttl: arguments.ttl, due: Some(run.due) };
-    let ended = job::run(&job, &run.lease, |group| running.set(Some(group))).await;
-    running.set(None);
-    match ended {
-        Ok(0) => Ok(()),
-        Ok(code) => Err(format!("the command exited with {code}")),
-        Err(failure) if failure.is_lost() => {
-            // Its lease is about to end. An error before that would count as a failed attempt.
-            let _ = tokio::time::timeout(arguments.ttl / 3, run.lease.lost()).await;
-            Err(failure.into_text())
+    loop {
+        let ended = job::run(&job, &run.lease, |group| running.set(Some(group))).await;
+        running.set(None);
+        let failure = match ended {
+            Ok(0) => return Ok(()),
+            Ok(code) => return Err(format!("the command exited with {code}")),
+            Err(failure) if failure.is_lost() => failure.into_text(),
+            Err(failure) => return Err(failure.into_text()),
+        };
+        note(&format!("{failure}; it will run again"));
+        // The lease is about to end, and then any machine repeats the run. But a late renewal may still succeed.
+        if tokio::time::timeout(arguments.ttl / 3, run.lease.stopping()).await.is_ok() {
+            return Err(failure);
         }
-        Err(failure) => Err(failure.into_text()),
     }
 }

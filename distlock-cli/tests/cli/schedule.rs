@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distlock::{LockManager, Schedule};
+use harness::proxy::{Proxy, Way};
 
 use super::*;
 
@@ -44,4 +45,27 @@ async fn a_wrong_schedule_is_refused() {
         let Ended { code, stderr, .. } = output(distlock("memory://", line.trim()).args(["--", "true"])).await;
         assert!(code == Some(2) && stderr.contains(cause), "`{line}`: {stderr}");
     }
+}
+
+#[tokio::test]
+async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    proxy.refuse().await;
+    let mut command = distlock(&proxy.url(), "schedule job --every 1s --ttl 8 -- sh -c");
+    let script = "trap 'echo stopped; exit 1' TERM; echo $DISTLOCK_DUE; sleep 600 & wait";
+    let mut child = command.arg(script).spawn().unwrap();
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    while !notes.next_line().await.unwrap().unwrap().contains("waiting for the store") {}
+    proxy.accept().await;
+    let due = next_line(&mut child).await;
+    proxy.hold(Way::Requests);
+    while !notes.next_line().await.unwrap().unwrap().contains("it will run again") {}
+    proxy.pass();
+    // On a slow machine, the command is killed before it can answer.
+    let mut line = next_line(&mut child).await;
+    if line == "stopped" {
+        line = next_line(&mut child).await;
+    }
+    assert_eq!(line, due);
 }
