@@ -111,8 +111,9 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
         (Some(text), _) => millis(&text).map_err(|problem| format!("`{name}` {problem}")),
         (None, Lit::Int(number)) if !literal.negative => {
             let number = number.base10_digits();
+            let [small, large] = if ["every", "start_within"].contains(&name) { ["s", "m"] } else { ["ms", "s"] };
             Err(format!(
-                "`{name}` is a duration with its unit; write `{name} = \"{number}ms\"` or `{name} = \"{number}s\"`"
+                "`{name}` is a duration with its unit; write `{name} = \"{number}{small}\"` or `{name} = \"{number}{large}\"`"
             ))
         }
         _ => Err(format!("`{name}` takes a duration, as in `{name} = \"30s\"`")),
@@ -184,7 +185,7 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], mistakes: &mut Mistakes
             && 2 * hold > *limit
         {
             let message = format!(
-                "`min_hold` may be half of `{name}`, so that it also holds after a crash; raise `{name}`, or leave it out"
+                "`min_hold` can be at most half of `{name}`, so that it also holds after a crash; raise `{name}`, or leave it out"
             );
             mistakes.under(min_hold, message);
         }

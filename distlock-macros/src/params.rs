@@ -11,9 +11,9 @@ use crate::mentions::Mentions;
 #[derive(Clone)]
 pub(crate) struct Param {
     /// Those of its attributes that matter for a `let`.
-    attrs: Vec<Attribute>,
+    pub(crate) attrs: Vec<Attribute>,
     /// The name that the signature binds: the user's own, or one of ours in place of a pattern.
-    ident: Ident,
+    pub(crate) ident: Ident,
     pat: Pat,
 }
 
@@ -128,29 +128,6 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     let names = bindings(pat);
     let touched = warned_of(&names).filter(|name| mentions.contains(&name.to_string()));
     quote_spanned!(mixed=> #whole #bound #(#attrs let _ = &#touched;)*)
-}
-
-// Input:
-//     (db: Db)
-//
-// Output:
-//     let db = Owned::clone_of(&db);
-// and
-//     let db = db.take();
-//
-/// Gives each run of a job its own arguments: the statements before its block, and those in it.
-pub(crate) fn clone_all(params: &[Param], krate: &syn::Path) -> (TokenStream, TokenStream) {
-    let statements = params.iter().map(|Param { attrs, ident, .. }| {
-        let place = Span::mixed_site().located_at(ident.span());
-        let conditions = attrs.iter().filter(|attr| attr.path().is_ident("cfg"));
-        let attrs = quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
-        let private = crate::call::private(krate, place);
-        (
-            quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&#ident);),
-            quote_spanned!(place=> #attrs let #ident = #ident.take();),
-        )
-    });
-    statements.unzip()
 }
 
 /// Whether the pattern has a `ref mut`.

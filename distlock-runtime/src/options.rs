@@ -240,7 +240,7 @@ impl Options {
             Some(min_hold) if min_hold > ttl / 2 => Err(invalid(
                 "min_hold",
                 format!(
-                    "{min_hold:?}; it may be half of the ttl, which is {ttl:?}, so that it also holds after a crash"
+                    "{min_hold:?}; it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"
                 ),
             )),
             _ => Ok(()),

@@ -18,7 +18,7 @@ pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
 #[cfg(feature = "idempotent")]
-pub use self::scheduled::{JobOutput, Owned, every, schedule};
+pub use self::scheduled::{JobFunctions, JobOutput, Owned, every, job_functions, schedule};
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Prepared};

@@ -9,7 +9,7 @@ use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
 use crate::expand::{braces, declared, output, two_statements};
 use crate::function::Function;
-use crate::params;
+use crate::params::{self, Param};
 
 // Input:
 //     #[scheduled(key = "report", every = "1h", due = due)]
@@ -19,7 +19,7 @@ use crate::params;
 //     async fn report(db: Db) -> Result<(), ReportError> {
 //         let __distlock_call = CALL;
 //         let __distlock_schedule = every(Duration::from_millis(3600000));
-//         schedule(__distlock_call, __distlock_schedule, |__distlock_run| {
+//         schedule(__distlock_call, __distlock_schedule, job_functions(), |__distlock_run| {
 //             let __distlock_run = Owned(__distlock_run);
 //             let db = Owned::clone_of(&db);
 //             async {
@@ -36,7 +36,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let params = params::name_all(&mut function.sig);
     let call = call::bind(&function, &params, spec, false);
     let (make_schedule, due) = (make_schedule(schedule, krate), schedule.due.as_slice());
-    let (clones, takes) = params::clone_all(&params, krate);
+    let (clones, takes) = clone_all(&params, krate);
     let mut used = spec.all_mentions();
     used.add(make_schedule.clone());
     let moves = params::move_all(&function.sig, &params, &used);
@@ -59,10 +59,34 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
         }
     };
     let (place, private) = (output(&function), private(krate, output(&function)));
-    let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #run).await);
+    let functions = quote_spanned!(place=> #private::job_functions());
+    let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await);
     let body = braces(&function, quote_spanned!(mixed=> #call #make_schedule #run));
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(mixed=> #(#attrs)* #vis #sig #body)
+}
+
+// Input:
+//     (db: Db)
+//
+// Output:
+//     let db = Owned::clone_of(&db);
+// and
+//     let db = db.take();
+//
+/// Gives each run of a job its own arguments: the statements before its block, and those in it.
+fn clone_all(params: &[Param], krate: &Path) -> (TokenStream, TokenStream) {
+    let statements = params.iter().map(|Param { attrs, ident, .. }| {
+        let place = Span::mixed_site().located_at(ident.span());
+        let conditions = attrs.iter().filter(|attr| attr.path().is_ident("cfg"));
+        let attrs = quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
+        let private = private(krate, place);
+        (
+            quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&#ident);),
+            quote_spanned!(place=> #attrs let #ident = #ident.take();),
+        )
+    });
+    statements.unzip()
 }
 
 fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> TokenStream {

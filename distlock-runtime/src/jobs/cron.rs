@@ -22,9 +22,10 @@ impl Cron {
         let expression = fields.join(" ").to_uppercase();
         let wrong = |why: &str| invalid("cron", format!("`{}` {}", OneLine(&expression), OneLine(why)));
         if (fields.len() != 5 && !expression.starts_with('@')) || expression.len() > 1_000 {
-            return Err(wrong(
-                "needs five fields, in 1,000 bytes: minute, hour, day, month and weekday, as in `0 2 * * *`",
-            ));
+            let hint = if fields.len() > 5 { "; leave out the seconds" } else { "" };
+            return Err(wrong(&format!(
+                "needs five fields, in 1,000 bytes: minute, hour, day, month and weekday, as in `0 2 * * *`{hint}"
+            )));
         }
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
         let pattern = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(&expression);
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn a_mistake_is_named() {
         for (expression, tz, cause) in [
-            ("0 0 2 * * ?", "UTC", "five fields"),
+            ("0 0 2 * * ?", "UTC", "leave out the seconds"),
             ("0 25 * * *", "UTC", "can't be read"),
             ("0 0 30 2 *", "UTC", "matches no date"),
             ("0 2 * * *", "Berlin", "no time zone"),

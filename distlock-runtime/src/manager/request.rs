@@ -87,7 +87,7 @@ impl LockRequest {
     /// Keeps the lock for at least this time after the work has begun, also if that fails or is dropped. The call returns without waiting
     /// for it. With [`permits`](Self::permits) and [`wait`](Self::wait), this is a rate limit over all processes.
     ///
-    /// It may be half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised as far as needed. An idempotent call can't have
+    /// It can be at most half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised as far as needed. An idempotent call can't have
     /// it, nor can a call inside a function that holds the same key.
     ///
     /// # Examples

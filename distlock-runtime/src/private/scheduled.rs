@@ -33,7 +33,6 @@ impl JobOutput for () {
     fn at_end(_: Result<(), LockError>) {}
 }
 
-#[diagnostic::do_not_recommend]
 impl<E: Display + From<LockError>> JobOutput for Result<(), E> {
     fn of_run(self) -> Result<(), String> {
         self.map_err(|error| format!("{error:#}"))
@@ -42,6 +41,19 @@ impl<E: Display + From<LockError>> JobOutput for Result<(), E> {
     fn at_end(ended: Result<(), LockError>) -> Self {
         ended.map_err(E::from)
     }
+}
+
+/// The functions of a [`JobOutput`]. With the bound on `schedule` itself, the compiler would report a wrong type twice.
+#[derive(Debug)]
+pub struct JobFunctions<T> {
+    of_run: fn(T) -> Result<(), String>,
+    at_end: fn(Result<(), LockError>) -> T,
+}
+
+/// Checks the return type.
+#[must_use]
+pub fn job_functions<T: JobOutput>() -> JobFunctions<T> {
+    JobFunctions { of_run: T::of_run, at_end: T::at_end }
 }
 
 /// An argument of one run. It isn't `Copy`, so a block without `move` owns it, and can still borrow `self`.
@@ -71,9 +83,10 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
 }
 
 /// Runs the body at each due time. An error is logged, too, because few await the task.
-pub async fn schedule<F: Future<Output: JobOutput>>(
+pub async fn schedule<F: Future>(
     Call { manager, keys, options, function, .. }: Call,
     schedule: Result<Schedule, LockError>,
+    JobFunctions { of_run, at_end }: JobFunctions<F::Output>,
     mut body: impl FnMut(JobRun) -> F,
 ) -> F::Output {
     let job = async {
@@ -81,9 +94,9 @@ pub async fn schedule<F: Future<Output: JobOutput>>(
         let keys = vec![keys?.first().to_string()];
         let work = |run| {
             let body = body(run);
-            async { body.await.of_run() }
+            async move { of_run(body.await) }
         };
         LockRequest { engine, keys, options }.schedule(schedule?, work).await
     };
-    JobOutput::at_end(job.await.inspect_err(|error| events::not_run(Some(function), error)))
+    at_end(job.await.inspect_err(|error| events::not_run(Some(function), error)))
 }
