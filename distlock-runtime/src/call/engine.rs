@@ -147,7 +147,8 @@ impl Engine {
     pub(crate) fn ensure_open(&self) -> Result<(), LockError> {
         self.watchdog.ensure_running()?;
         // A holder may need further locks to finish its work.
-        let is_refused = self.is_closing() && (self.is_closed.load(Ordering::SeqCst) || !holders::is_holder(self));
+        let is_refused = self.is_closing()
+            && (self.is_closed.load(Ordering::SeqCst) || !holders::is_holder(self.number, &self.guards));
         if is_refused { Err(LockError::ShuttingDown) } else { Ok(()) }
     }
 

@@ -6,7 +6,6 @@ use std::thread::{self, ThreadId};
 
 use tokio::task;
 
-use super::engine::Engine;
 use super::frames;
 use crate::lease::Lease;
 
@@ -15,10 +14,10 @@ tokio::task_local! {
 }
 
 /// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a task with a guard.
-pub(super) fn is_holder(engine: &Engine) -> bool {
-    frames::find(engine.number, Lease::is_held).is_some()
+pub(super) fn is_holder(manager: u64, guards: &Guards) -> bool {
+    frames::find(manager, Lease::is_held).is_some()
         || BLOCKING.try_with(Lease::is_held).unwrap_or(false)
-        || engine.guards.counts().contains_key(&Caller::current())
+        || guards.counts().contains_key(&Caller::current())
 }
 
 /// Runs a blocking closure as a holder.

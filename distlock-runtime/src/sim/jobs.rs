@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::sleep;
 
 use super::link::{Link, Server};
+use super::schedules::from_environment;
 use super::{Process, age, run};
 use crate::{JobRun, LockManager, Schedule};
 
@@ -146,7 +147,11 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
 
 #[test]
 fn five_replicas_run_each_due_time_of_a_year_once() {
-    let seed = std::env::var("SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let first = from_environment("SIM_SEED", 1);
+    (first..first + from_environment("SIM_COUNT", 1)).for_each(year);
+}
+
+fn year(seed: u64) {
     run(seed, async || {
         let (world, mut replicas, mut may_repeat) = (World::new(), Vec::new(), BTreeMap::new());
         until(HOUR).await;

@@ -168,7 +168,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     })
 }
 
-fn from_environment(name: &str, otherwise: u64) -> u64 {
+pub(super) fn from_environment(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
 }
 

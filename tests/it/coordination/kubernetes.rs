@@ -92,6 +92,11 @@ async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     {
         crashed(name, seconds, labels.clone()).await;
     }
+    for (name, year) in [("old-outcome", 2001), ("outcome", 2999)] {
+        let annotations = json!({ "distlock/result": "{}", "distlock/expires": format!("{year}-01-01T00:00:00Z") });
+        let metadata = json!({ "name": name, "labels": ours, "annotations": annotations });
+        cluster.create(&leases_path("jobs"), json!({ "metadata": metadata, "spec": {} })).await;
+    }
     let gets = async |key| connect(cluster.url("jobs")).await.lock(key).acquire().await.is_ok();
     eventually("a takeover", async || gets("nightly").await).await;
     assert!(!gets("held").await);
@@ -99,10 +104,12 @@ async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     let is_swept = async || {
         let _sweeps = connect(cluster.url("jobs")).await;
         tokio::time::sleep(Duration::from_millis(500)).await; // The sweep runs in the background.
-        lease(cluster, "jobs", "left").await.is_none()
+        lease(cluster, "jobs", "left").await.is_none() && lease(cluster, "jobs", "old-outcome").await.is_none()
     };
     eventually("the sweep", is_swept).await;
-    assert!(lease(cluster, "jobs", "held").await.is_some() && lease(cluster, "jobs", "foreign").await.is_some());
+    for name in ["held", "foreign", "outcome"] {
+        assert!(lease(cluster, "jobs", name).await.is_some(), "`{name}` was swept");
+    }
 }
 
 async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {

@@ -57,6 +57,7 @@ const FULL: &[Step<'_>] = &[
     ("tests of the comparison", "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target"),
     ("load", cargo!(test "--test load -- --test-threads 1")),
     ("new seeds", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
+    ("ten years of a job", cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas")),
     ("drill", "examples/drill --quick"),
     ("soak", "distlock-robustness --minutes 16"),
     ("faulty store: release", "distlock-robustness --plant release-without-check"),
