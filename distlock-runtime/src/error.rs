@@ -161,6 +161,9 @@ pub enum LostReason {
     Revoked,
 }
 
+/// The one reason of [`LockError::DifferentRequest`] that is the end user's mistake, and not the program's.
+pub(crate) const OTHER_FINGERPRINT: &str = "it has another fingerprint";
+
 /// Refuses the value of an option.
 pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockError {
     LockError::InvalidOption { option, reason: reason.into() }
@@ -190,6 +193,25 @@ impl LockError {
             LockError::Busy { .. } | LockError::Overloaded { .. } => true,
             LockError::Store { source, .. } => source.is_transient(),
             _ => false,
+        }
+    }
+
+    /// Returns the HTTP status for this error. Don't send its text along: that names hosts and keys.
+    ///
+    /// | Status | Errors |
+    /// |---|---|
+    /// | 400 | [`InvalidKey`](Self::InvalidKey) |
+    /// | 409 | [`Busy`](Self::Busy). Add `Retry-After`, or an `IdempotencyLayer` around the handler saves the response |
+    /// | 422 | [`DifferentRequest`](Self::DifferentRequest) |
+    /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`ShuttingDown`](Self::ShuttingDown) |
+    /// | 500 | [`Lost`](Self::Lost), whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program |
+    pub fn http_status(&self) -> u16 {
+        match self {
+            LockError::InvalidKey { .. } => 400,
+            LockError::Busy { .. } => 409,
+            LockError::DifferentRequest { .. } => 422,
+            LockError::Store { .. } | LockError::Overloaded { .. } | LockError::ShuttingDown => 503,
+            _ => 500,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What distlock logs, counts and tells a listener, in one place. So fields have the same names everywhere: `key`, `token`, `ttl`,
 //! `attempt`, `result`, and for a shared lock `kind` and `permits`.
 //!
-//! Levels: debug for what is usual, info for what works again, warn for what was refused or is late, error for a lost lock.
+//! Levels: debug for what is usual, info for duplicates and for what works again, warn for what was refused or is late, error for a lost lock.
 
 mod context;
 mod failures;
@@ -17,7 +17,7 @@ use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use tracing::{debug, error, warn};
+use tracing::{debug, error, info, warn};
 
 pub(crate) use self::context::{CallContext, ShownKeys};
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
@@ -27,6 +27,7 @@ pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, prefix_ignored, setting_ignored};
 pub(crate) use self::revocation::revoked;
+use crate::error::OTHER_FINGERPRINT;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::token::Token;
@@ -40,6 +41,7 @@ pub(crate) struct Reporter<'a> {
     pub(crate) token: &'a Token,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
+    pub(crate) is_idempotent: bool,
 }
 
 /// What listeners and meters are told.
@@ -120,7 +122,11 @@ impl Reporter<'_> {
                 }
                 _ => "the work was done before, but its saved result can't be read; the function didn't run",
             };
-            event!(warn, self, "not replayed", {}, "{text}");
+            if matches!(error, LockError::DifferentRequest { reason, .. } if reason == OTHER_FINGERPRINT) {
+                event!(info, self, "not replayed", {}, "{text}");
+            } else {
+                event!(warn, self, "not replayed", {}, "{text}");
+            }
             return self.tell(Event::GaveUp { error, waited });
         }
         event!(debug, self, "replayed", {}, "the work was done before; its saved result is returned");
@@ -162,7 +168,9 @@ impl Reporter<'_> {
             self.tell(Event::Refused(refusal));
         }
         let Refusal { holder, remaining, .. } = refusal;
-        if last {
+        if last && self.is_idempotent {
+            event!(info, self, "refused", { holder, ?remaining, }, "lock refused: the same work is in progress");
+        } else if last {
             event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");
         } else {
             event!(debug, self, "refused", { holder, ?remaining, }, "lock refused, trying again");

@@ -187,7 +187,14 @@ impl Acquisition {
     /// What events say of these locks.
     pub(crate) fn reporter(&self) -> Reporter<'_> {
         let Request { keys, terms, context, .. } = &*self.request;
-        Reporter { context, keys, token: &self.token, mode: terms.mode, ttl: terms.ttl }
+        Reporter {
+            context,
+            keys,
+            token: &self.token,
+            mode: terms.mode,
+            ttl: terms.ttl,
+            is_idempotent: terms.idempotent.is_some(),
+        }
     }
 }
 

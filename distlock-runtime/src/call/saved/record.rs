@@ -11,6 +11,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::function::is_same_function;
 use super::round_trip::parse;
 use crate::LockError;
+use crate::error::OTHER_FINGERPRINT;
 use crate::key::Key;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::Request;
@@ -105,7 +106,7 @@ impl Record<'_> {
         } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
             Some("it has other further keys".into())
         } else if !self.has_fingerprint_of(request, format)? {
-            Some("it has another fingerprint".into())
+            Some(OTHER_FINGERPRINT.into())
         } else {
             None
         })
