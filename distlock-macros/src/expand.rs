@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::ext::IdentExt;
 use syn::spanned::Spanned;
-use syn::{Path, ReturnType, Type};
+use syn::{FnArg, Path, ReturnType, Type};
 
 use crate::call::{self, private};
 use crate::check::Spec;
@@ -140,8 +140,22 @@ fn locked(
 ) -> (TokenStream, TokenStream) {
     let mixed = Span::mixed_site();
     let call = call::bind(function, seen, spec, !leases.is_empty());
-    let bind = quote_spanned!(mixed=> #call #(let #leases = __distlock_call.lease();)*);
+    let warning = rollback_warning(function, spec);
+    let bind = quote_spanned!(mixed=> #warning #call #(let #leases = __distlock_call.lease();)*);
     (bind, run(function, spec, inner, may_detach))
+}
+
+/// Without its lease, a function can't save its result in a transaction that it was given. A macro can warn only through a deprecation.
+fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
+    if !spec.is_idempotent() || spec.lease.is_some() {
+        return None;
+    }
+    let transaction = function.sig.inputs.iter().find_map(|input| match input {
+        FnArg::Typed(parameter) => types::transaction(&parameter.ty),
+        FnArg::Receiver(_) => None,
+    })?;
+    let (place, private) = (transaction.span(), private(&spec.krate, transaction.span()));
+    Some(quote_spanned!(place=> #private::result_survives_rollback();))
 }
 
 fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {

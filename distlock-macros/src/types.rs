@@ -1,4 +1,4 @@
-//! The return type, with the types inside it.
+//! The types of a signature, with the types inside them.
 
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
@@ -61,6 +61,39 @@ fn traits(bounds: &Punctuated<TypeParamBound, Token![+]>) -> impl Iterator<Item 
         TypeParamBound::Trait(bound) => Some(&bound.path),
         _ => None,
     })
+}
+
+// Input:
+//     Option<&mut sqlx::Transaction<'_, Postgres>>
+//
+// Output:
+//     Transaction
+//
+/// The name of a database's transaction. Many applications have a `Transaction` of their own, but that has no lifetime, and an idempotent
+/// function doesn't change it.
+pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
+    let mut found = None;
+    each(&mut ty.clone(), &mut |ty| {
+        let named = match &*ty {
+            Type::Reference(TypeReference { mutability: Some(_), elem, .. }) => match &**elem {
+                Type::Path(ty) => last_of(&ty.path, &["Transaction"]),
+                _ => None,
+            },
+            Type::Path(ty) => {
+                ty.path.segments.last().filter(|last| is_transaction(last)).map(|last| last.ident.clone())
+            }
+            _ => None,
+        };
+        found = found.take().or(named);
+    });
+    found
+}
+
+fn is_transaction(PathSegment { ident, arguments }: &PathSegment) -> bool {
+    let has_lifetime = matches!(arguments, PathArguments::AngleBracketed(list) if matches!(list.args.first(), Some(GenericArgument::Lifetime(_))));
+    let name = ident.to_string();
+    // That of SeaORM has no lifetime.
+    name == "DatabaseTransaction" || has_lifetime && ["Transaction", "Tx", "Txn"].iter().any(|end| name.ends_with(end))
 }
 
 /// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
@@ -151,7 +184,7 @@ mod tests {
     use quote::{ToTokens, quote};
     use syn::Type;
 
-    use super::{erase_impl_traits, unfinished_work};
+    use super::{erase_impl_traits, transaction, unfinished_work};
 
     #[test]
     fn impl_traits_are_erased_wherever_they_stand() -> syn::Result<()> {
@@ -168,6 +201,31 @@ mod tests {
             erase_impl_traits(&mut ty);
             let output: Type = syn::parse2(output)?;
             assert_eq!(ty.to_token_stream().to_string(), output.to_token_stream().to_string());
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_transaction_of_a_database_is_told_from_a_payment() -> syn::Result<()> {
+        let of_databases = [
+            quote!(&mut sqlx::Transaction<'_, Postgres>),
+            quote!(&Transaction<'a>),
+            quote!(&mut Transaction),
+            quote!(Option<&mut PgTransaction<'static>>),
+            quote!(Arc<Mutex<DbTx<'static>>>),
+            quote!(&DatabaseTransaction),
+        ];
+        let others = [
+            quote!(Transaction),
+            quote!(&Transaction),
+            quote!(TransactionId<'a>),
+            quote!(&mut EventTx),
+            quote!(&PgPool),
+        ];
+        for (types, expected) in [(&of_databases[..], true), (&others, false)] {
+            for ty in types {
+                assert_eq!(transaction(&syn::parse2(ty.clone())?).is_some(), expected, "`{ty}`");
+            }
         }
         Ok(())
     }

@@ -30,6 +30,14 @@ pub use crate::manager::finish::{Started, finish_on_drop};
 use crate::manager::scope;
 use crate::request::{Acquisition, Identity, ResultType};
 
+/// The attribute names this to get a warning.
+#[deprecated(
+    note = "this idempotent function works in its caller's transaction, so after a rollback it would replay the result of work that was \
+            undone; begin and commit the transaction inside the function, or add `lease = lease` and save the result in the transaction \
+            with `distlock::postgres::save` or `sqlx_save!`"
+)]
+pub const fn result_survives_rollback() {}
+
 /// The key of `key = expression`.
 ///
 /// # Errors
