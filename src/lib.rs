@@ -27,6 +27,7 @@
 //! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
 //! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, etcd, ZooKeeper or Kubernetes | [`LockManagerBuilder::url`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
+//! | answer requests with an `Idempotency-Key` once | the module `http` |
 //! | finish the work when its caller leaves | [`OnDrop`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
 //! | let the work be done again | [`LockManager::forget`], [`key!`] |
@@ -44,6 +45,8 @@
 //! # Cargo features
 //!
 //! - `idempotent`, on by default: saved results. It needs the crates `serde`, `serde_json` and `sha2`.
+//! - `cron`: cron expressions and time zones for scheduled jobs.
+//! - `tower`: a layer for the header `Idempotency-Key`.
 //! - `tls`: `rediss://` URLs.
 //! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
 //! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include `tls`.
@@ -58,6 +61,9 @@
 //! troubleshooting.
 
 #![forbid(unsafe_code)]
+
+#[cfg(feature = "tower")]
+pub mod http;
 
 pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
@@ -139,7 +145,6 @@ mod documents {
         Leaders: "docs/guides/leaders.md",
         Monitoring: "docs/guides/monitoring.md",
         Outages: "docs/guides/outages.md",
-        Payments: "docs/guides/payments.md",
         Sharing: "docs/guides/sharing.md",
         Troubleshooting: "docs/guides/troubleshooting.md",
     }
@@ -159,8 +164,9 @@ mod documents {
         Testing: "docs/guides/testing.md",
     }
 
-    #[cfg(feature = "postgres")]
+    #[cfg(all(feature = "postgres", feature = "tower"))]
     documents! {
+        Payments: "docs/guides/payments.md",
         Postgres: "docs/guides/postgres.md",
     }
 }

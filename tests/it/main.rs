@@ -17,6 +17,7 @@ mod compat;
 mod credentials;
 mod disconnects;
 mod format1;
+mod http;
 mod idempotent;
 mod jobs;
 mod keys;

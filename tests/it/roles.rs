@@ -2,13 +2,16 @@
 
 #[cfg(feature = "postgres")]
 use crate::postgres;
-use crate::{disconnects, misuse, process_exit, redis};
+use crate::{disconnects, http, misuse, process_exit, redis};
 
 type Role = fn(&[&str]);
 
 const ROLES: &[(&str, Role)] = &[
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("disconnects: serve", disconnects::serve),
+    ("http: serve", http::service::serve),
+    #[cfg(feature = "postgres")]
+    ("http: serve with sqlx", http::sqlx::serve),
     ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "metrics")]

@@ -1,0 +1,148 @@
+//! A tower layer that runs each request with an `Idempotency-Key` header once, and replays its response. Needs the Cargo feature `tower`.
+//!
+//! ```
+//! use axum::Router;
+//! use axum::http::request::Parts;
+//! use axum::routing::post;
+//! use distlock::LockManager;
+//! use distlock::http::IdempotencyLayer;
+//!
+//! /// Your authentication puts this into the request.
+//! #[derive(Clone)]
+//! struct User { id: u64 }
+//!
+//! fn app(locks: LockManager) -> Router {
+//!     let once = IdempotencyLayer::new(locks, "api", |request: &Parts| Some(request.extensions.get::<User>()?.id.to_string()));
+//!     Router::new().route("/payments", post(async || "receipt")).route_layer(once.required(true))
+//! }
+//! ```
+//!
+//! `docs/reference/http.md` has all statuses and headers. Put authentication, rate limits, CORS, compression and timeouts outside of this
+//! layer: a replay skips all that is inside.
+
+mod service;
+mod request;
+mod saved;
+mod problem;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::header::RETRY_AFTER;
+use http::{request::Parts, response};
+use sha2::{Digest, Sha256};
+use tower_layer::Layer;
+
+pub use self::saved::SavedResponse;
+use self::service::Config;
+pub use self::service::{Idempotency, ResponseFuture};
+use crate::{LockManager, OnLost};
+
+/// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests with that key get the first response.
+///
+/// The handler goes on if its client disconnects, so end your program with [`LockManager::shutdown`]. It finds its [`Lease`](crate::Lease)
+/// among the request's extensions. Both bodies must implement `From<Bytes>`, as axum's does.
+#[derive(Clone)]
+#[must_use = "nothing is protected until the layer is added to a service"]
+pub struct IdempotencyLayer(Config);
+
+impl IdempotencyLayer {
+    /// Creates a layer. Layers with the same `name` share their keys.
+    ///
+    /// `scope` tells whose request it is, such as the id of the authenticated customer. Clients choose the keys, so without a scope one
+    /// could get another's response. If it returns `None` or a blank text, the request gets 403.
+    pub fn new(
+        locks: LockManager,
+        name: impl Into<String>,
+        scope: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    ) -> IdempotencyLayer {
+        IdempotencyLayer(Config {
+            locks,
+            name: name.into(),
+            scope: Arc::new(scope),
+            is_required: false,
+            keep: Duration::from_secs(24 * 60 * 60),
+            wait: None,
+            max_hold: None,
+            on_lost: OnLost::Cancel,
+            max_request: 2 << 20,
+            max_response: saved::MAX_RESPONSE,
+            save_if: Arc::new(is_final),
+            fingerprint: Arc::new(request::content),
+        })
+    }
+
+    /// Sets whether a `POST` or `PATCH` without the header gets 400. By default it passes, unprotected.
+    pub fn required(self, required: bool) -> Self {
+        Self(Config { is_required: required, ..self.0 })
+    }
+
+    /// Sets for how long a response is replayed. Default: 24 hours. Range: 1 s to 365 days.
+    pub fn keep(self, keep: Duration) -> Self {
+        Self(Config { keep, ..self.0 })
+    }
+
+    /// Lets a duplicate wait this long for the first request's response, up to 24 hours. By default it gets 409 at once.
+    pub fn wait(self, wait: Duration) -> Self {
+        Self(Config { wait: Some(wait).filter(|wait| !wait.is_zero()), ..self.0 })
+    }
+
+    /// Ends the lock after this time, so that a handler that hangs doesn't block its key for ever. Default: no limit.
+    pub fn max_hold(self, max_hold: Duration) -> Self {
+        Self(Config { max_hold: Some(max_hold), ..self.0 })
+    }
+
+    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the client gets 500.
+    pub fn on_lost(self, on_lost: OnLost) -> Self {
+        Self(Config { on_lost, ..self.0 })
+    }
+
+    /// Sets the size of the largest request body in bytes. A larger one gets 413. Default: 2 MiB.
+    pub fn max_request(self, bytes: usize) -> Self {
+        Self(Config { max_request: bytes, ..self.0 })
+    }
+
+    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store.
+    ///
+    /// A larger body, or one of unknown length, is passed on. The layer then saves only that the work is done, and a retry gets 500.
+    pub fn max_response(self, bytes: usize) -> Self {
+        Self(Config { max_response: bytes, ..self.0 })
+    }
+
+    /// Sets which responses are saved. After any other, a retry runs the handler again.
+    ///
+    /// By default these are 2xx, 3xx, 402, 404 and 410, and 409 unless it has a `Retry-After`.
+    pub fn save_if(self, save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
+        Self(Config { save_if: Arc::new(save_if), ..self.0 })
+    }
+
+    /// Sets what must be equal in a retry, beside its method and path. The closure gets the request's head and body. By default, these are
+    /// the query, the `Content-Type` and the body. A request with a used key and another fingerprint gets 422.
+    pub fn fingerprint<T: AsRef<[u8]>>(self, of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static) -> Self {
+        Self(Config { fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()), ..self.0 })
+    }
+}
+
+/// With `Retry-After`, a 409 asks for the same request again, as after a busy lock inside the handler.
+fn is_final(response: &response::Parts) -> bool {
+    match response.status.as_u16() {
+        200..400 | 402 | 404 | 410 => true,
+        409 => !response.headers.contains_key(RETRY_AFTER),
+        _ => false,
+    }
+}
+
+impl<S> Layer<S> for IdempotencyLayer {
+    type Service = Idempotency<S>;
+
+    fn layer(&self, inner: S) -> Idempotency<S> {
+        Idempotency::new(inner, self.0.clone())
+    }
+}
+
+impl fmt::Debug for IdempotencyLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IdempotencyLayer").field("name", &self.0.name).finish_non_exhaustive()
+    }
+}

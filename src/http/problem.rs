@@ -1,0 +1,69 @@
+//! The layer's own answers, as problem details of RFC 9457. They are constant, so they name no host, key or customer.
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Response, StatusCode};
+
+use crate::LockError;
+
+#[derive(Clone, Copy)]
+pub(super) enum Problem {
+    KeyMissing,
+    KeyInvalid,
+    RequestUnreadable,
+    ScopeMissing,
+    InProgress,
+    RequestTooLarge,
+    KeyReused,
+    OutcomeUnknown,
+    ResponseNotSaved,
+    Misconfigured,
+    Unavailable,
+}
+
+impl Problem {
+    /// The lock manager has logged what can go wrong in a correct program.
+    pub(super) fn of(error: &LockError) -> Problem {
+        match error {
+            LockError::Busy { .. } => Problem::InProgress,
+            LockError::DifferentRequest { .. } => Problem::KeyReused,
+            LockError::Lost { .. } => Problem::OutcomeUnknown,
+            LockError::UnreadableResult { .. } => Problem::ResponseNotSaved,
+            _ if error.http_status() == StatusCode::SERVICE_UNAVAILABLE => Problem::Unavailable,
+            _ => {
+                tracing::error!(target: "distlock", %error, "`IdempotencyLayer` runs no request until this is fixed");
+                Problem::Misconfigured
+            }
+        }
+    }
+
+    pub(super) fn response<B: From<Bytes>>(self) -> Response<B> {
+        let (status, kind, title) = self.describe();
+        let body = format!(r#"{{"type":"urn:distlock:{kind}","title":"{title}","status":{status}}}"#);
+        let mut response = Response::new(Bytes::from(body).into());
+        *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        // The rest of the holder's lease would be too long: most handlers end within a second.
+        if matches!(self, Problem::InProgress | Problem::Unavailable) {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        response
+    }
+
+    #[rustfmt::skip]
+    fn describe(self) -> (u16, &'static str, &'static str) {
+        match self {
+            Problem::KeyMissing => (400, "key-missing", "This request needs an Idempotency-Key header."),
+            Problem::KeyInvalid => (400, "key-invalid", "Send one Idempotency-Key of 1 to 255 visible ASCII characters."),
+            Problem::RequestUnreadable => (400, "request-unreadable", "The body of the request could not be read."),
+            Problem::ScopeMissing => (403, "scope-missing", "An Idempotency-Key needs an authenticated client."),
+            Problem::InProgress => (409, "in-progress", "A request with this Idempotency-Key is still running. Try again."),
+            Problem::RequestTooLarge => (413, "request-too-large", "The body of the request is too large."),
+            Problem::KeyReused => (422, "key-reused", "This Idempotency-Key was used for a different request."),
+            Problem::OutcomeUnknown => (500, "outcome-unknown", "The request was interrupted, and may have been processed."),
+            Problem::ResponseNotSaved => (500, "response-not-saved", "The request was processed, but its response is not available."),
+            Problem::Misconfigured => (500, "misconfigured", "The request was not processed, because the server is misconfigured."),
+            Problem::Unavailable => (503, "unavailable", "The request was not processed. Try again with the same Idempotency-Key."),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! A response as the store keeps it. `docs/reference/http.md` has the format.
+
+use std::fmt;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::header::CONNECTION;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http_body::Body;
+use http_body_util::{BodyExt, Limited};
+use serde::{Deserialize, Serialize};
+
+use super::problem::Problem;
+use super::request::BoxError;
+
+pub(super) const MAX_RESPONSE: usize = 256 << 10;
+
+const FORMAT: u32 = 1;
+
+const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+
+/// Cookies, what the server sets anew, and the headers of one connection.
+const NOT_SAVED: &[&str] = &[
+    "set-cookie",
+    "set-cookie2",
+    "date",
+    "content-length",
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authentication-info",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// A response as the layer saves it. A handler passes it to `postgres::save` or `sqlx_save!`, to commit it together with its work.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(expecting = "a `SavedResponse`, which is all that a handler inside an `IdempotencyLayer` may save")]
+pub struct SavedResponse {
+    format: u32,
+    status: u16,
+    /// Each character of a value stands for one byte.
+    headers: Vec<(String, String)>,
+    /// In base64. `None` if only the work is known to be done.
+    body: Option<String>,
+}
+
+impl SavedResponse {
+    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it saves only that the work is done.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the response may have lost its body.
+    pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(response: &mut Response<B>) -> SavedResponse {
+        SavedResponse::up_to(MAX_RESPONSE, response).await
+    }
+
+    pub(super) async fn up_to<B>(limit: usize, response: &mut Response<B>) -> SavedResponse
+    where
+        B: Body<Error: Into<BoxError>> + From<Bytes>,
+    {
+        let done =
+            SavedResponse { format: FORMAT, status: response.status().as_u16(), headers: Vec::new(), body: None };
+        if response.body().size_hint().exact().is_none_or(|length| length > limit as u64) {
+            return done;
+        }
+        let body = std::mem::replace(response.body_mut(), Bytes::new().into());
+        let Ok(collected) = Limited::new(body, limit).collect().await else {
+            *response = Problem::ResponseNotSaved.response();
+            return done;
+        };
+        let body = collected.to_bytes();
+        let saved = SavedResponse { headers: headers(response.headers()), body: Some(STANDARD.encode(&body)), ..done };
+        *response.body_mut() = body.into();
+        saved
+    }
+
+    /// Returns `None` if the body wasn't saved, or this version can't read the response.
+    pub(super) fn replay<B: From<Bytes>>(self) -> Option<Response<B>> {
+        let body = STANDARD.decode(self.body.filter(|_| self.format == FORMAT)?).ok()?;
+        let mut response = Response::new(Bytes::from(body).into());
+        *response.status_mut() = StatusCode::from_u16(self.status).ok()?;
+        for (name, value) in self.headers {
+            let bytes: Vec<u8> = value.chars().map(u8::try_from).collect::<Result<_, _>>().ok()?;
+            let (name, value) = (HeaderName::try_from(name).ok()?, HeaderValue::try_from(bytes).ok()?);
+            response.headers_mut().try_append(name, value).ok()?;
+        }
+        response.headers_mut().try_insert(REPLAYED, HeaderValue::from_static("true")).ok()?;
+        Some(response)
+    }
+}
+
+fn headers(headers: &HeaderMap) -> Vec<(String, String)> {
+    let listed = || headers.get_all(CONNECTION).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let is_saved = |name: &str| {
+        !NOT_SAVED.contains(&name) && !listed().any(|listed| listed.trim_ascii().eq_ignore_ascii_case(name.as_bytes()))
+    };
+    let saved = headers.iter().filter(|(name, _)| is_saved(name.as_str()));
+    saved.map(|(name, value)| (name.to_string(), value.as_bytes().iter().copied().map(char::from).collect())).collect()
+}
+
+/// Headers and body may have secrets.
+impl fmt::Debug for SavedResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SavedResponse").field("status", &self.status).finish_non_exhaustive()
+    }
+}

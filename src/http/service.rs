@@ -1,0 +1,192 @@
+//! The way of a request: check it, make an idempotent call of the handler, and answer.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Request, Response, response};
+use http_body::Body;
+use pin_project_lite::pin_project;
+use serde::{Deserialize, Serialize};
+use tower_service::Service;
+
+use super::problem::Problem;
+use super::request::{self, BoxError, IDEMPOTENCY_KEY};
+use super::saved::SavedResponse;
+use crate::{IdempotentRequest, Lease, LockError, LockManager, LockRequest, OnDrop, OnLost};
+
+/// The name of all results that the layer saves.
+const NAME: &str = "distlock http";
+
+type Scope = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
+
+/// The methods of `IdempotencyLayer` describe these.
+#[derive(Clone)]
+pub(super) struct Config {
+    pub(super) locks: LockManager,
+    pub(super) name: String,
+    pub(super) scope: Arc<Scope>,
+    pub(super) is_required: bool,
+    pub(super) keep: Duration,
+    pub(super) wait: Option<Duration>,
+    pub(super) max_hold: Option<Duration>,
+    pub(super) on_lost: OnLost,
+    pub(super) max_request: usize,
+    pub(super) max_response: usize,
+    pub(super) save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
+    pub(super) fingerprint: Arc<Fingerprint>,
+}
+
+/// The service that an [`IdempotencyLayer`](super::IdempotencyLayer) makes.
+#[derive(Clone)]
+pub struct Idempotency<S> {
+    inner: S,
+    config: Arc<Config>,
+}
+
+impl<S> Idempotency<S> {
+    pub(super) fn new(inner: S, config: Config) -> Idempotency<S> {
+        Idempotency { inner, config: Arc::new(config) }
+    }
+}
+
+impl<S, B, R> Service<Request<B>> for Idempotency<S>
+where
+    S: Service<Request<B>, Response = Response<R>, Error: Send, Future: Send> + Clone + Send + 'static,
+    B: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
+    R: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
+{
+    type Response = Response<R>;
+    type Error = S::Error;
+    type Future = ResponseFuture<S::Future>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let is_protected = matches!(*request.method(), Method::POST | Method::PATCH)
+            && (self.config.is_required || request.headers().contains_key(IDEMPOTENCY_KEY));
+        if !is_protected {
+            return ResponseFuture { way: Way::Passed { future: self.inner.call(request) } };
+        }
+        // Only this instance is ready, so its clone stays behind.
+        let clone = self.inner.clone();
+        let (ready, config) = (std::mem::replace(&mut self.inner, clone), self.config.clone());
+        let future = Box::pin(async {
+            match once(ready, config, request).await {
+                Ok(response) => Ok(response),
+                Err(NotSaved::Problem(problem)) => Ok(problem.response()),
+                Err(NotSaved::Returned(returned)) => returned,
+            }
+        });
+        ResponseFuture { way: Way::Protected { future } }
+    }
+}
+
+async fn once<S, B, R>(
+    mut inner: S,
+    config: Arc<Config>,
+    request: Request<B>,
+) -> Result<Response<R>, NotSaved<R, S::Error>>
+where
+    S: Service<Request<B>, Response = Response<R>, Error: Send, Future: Send> + Send + 'static,
+    B: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
+    R: Body<Data = Bytes, Error: Into<BoxError>> + From<Bytes> + Send + 'static,
+{
+    let (mut head, body) = request.into_parts();
+    let key = request::idempotency_key(&head.headers)?;
+    let scope = (config.scope)(&head).filter(|scope| !scope.trim().is_empty()).ok_or(Problem::ScopeMissing)?;
+    let body = request::body(&head, body, config.max_request).await?;
+    let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
+    let call = config.call(request::lock_key(&config.name, &scope, &key)).fingerprint(&fingerprint);
+    let handle = async move {
+        if let Some(lease) = Lease::current() {
+            head.extensions.insert(lease);
+        }
+        let returned = inner.call(Request::from_parts(head, body.into())).await;
+        let (head, body) = returned.map_err(|error| NotSaved::Returned(Err(error)))?.into_parts();
+        let is_saved = (config.save_if)(&head);
+        let mut response = Response::from_parts(head, body);
+        if !is_saved {
+            return Err(NotSaved::Returned(Ok(response)));
+        }
+        Ok(Done { saved: SavedResponse::up_to(config.max_response, &mut response).await, first: Some(response) })
+    };
+    let Done { saved, first } = call.on_drop(OnDrop::Finish).run(handle).await?;
+    Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
+}
+
+impl Config {
+    fn call(&self, key: String) -> IdempotentRequest {
+        let request = self.locks.lock(key).on_lost(self.on_lost);
+        let request = self.wait.into_iter().fold(request, LockRequest::wait);
+        let request = self.max_hold.into_iter().fold(request, LockRequest::max_hold);
+        request.idempotent(self.keep).name(NAME)
+    }
+}
+
+/// The result of the call. A replay has only the part that was saved.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent, bound = "")]
+struct Done<R> {
+    saved: SavedResponse,
+    #[serde(skip)]
+    first: Option<Response<R>>,
+}
+
+enum NotSaved<R, E> {
+    Problem(Problem),
+    /// What the inner service has returned.
+    Returned(Result<Response<R>, E>),
+}
+
+impl<R, E> From<Problem> for NotSaved<R, E> {
+    fn from(problem: Problem) -> Self {
+        NotSaved::Problem(problem)
+    }
+}
+
+impl<R, E> From<LockError> for NotSaved<R, E> {
+    fn from(error: LockError) -> Self {
+        NotSaved::Problem(Problem::of(&error))
+    }
+}
+
+pin_project! {
+    /// The future of [`Idempotency`]. If it is dropped after the handler has begun, the handler goes on in a task.
+    pub struct ResponseFuture<F: Future> {
+        #[pin]
+        way: Way<F, F::Output>,
+    }
+}
+
+pin_project! {
+    #[project = WayProjection]
+    enum Way<F, T> {
+        Passed { #[pin] future: F },
+        Protected { future: Pin<Box<dyn Future<Output = T> + Send>> },
+    }
+}
+
+impl<F: Future> Future for ResponseFuture<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        match self.project().way.project() {
+            WayProjection::Passed { future } => future.poll(cx),
+            WayProjection::Protected { future } => future.as_mut().poll(cx),
+        }
+    }
+}
+
+impl<S: fmt::Debug> fmt::Debug for Idempotency<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Idempotency").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,79 @@
+//! Clients that send duplicates, hang up and retry.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use harness::proxy::{Proxy, Trip};
+use harness::server::free_port;
+use tokio::time::{sleep, timeout};
+
+use super::{Process, Reply};
+use crate::fixture::Fixture;
+
+const PAYMENTS: u64 = 1_000;
+
+#[tokio::test]
+async fn on_redis() {
+    each_payment_is_charged_once(&Fixture::redis().await).await;
+}
+
+#[cfg(feature = "postgres")]
+#[tokio::test]
+async fn on_postgres() {
+    each_payment_is_charged_once(&Fixture::postgres().await).await;
+}
+
+async fn each_payment_is_charged_once(store: &Fixture) {
+    let processes = [Process::start("http: serve", &store.url).await, Process::start("http: serve", &store.url).await];
+    let customers = stream::iter(0..PAYMENTS).map(|payment| impatient_customer(payment, &processes));
+    let abandoned =
+        customers.buffer_unordered(25).filter(|replies| std::future::ready(has_no_first(replies))).count().await;
+    let runs = join_all(processes.iter().map(|process| process.get("/runs/payment"))).await;
+    let charges: u64 = runs.iter().map(|count| count.parse::<u64>().unwrap()).sum();
+    println!("{PAYMENTS} payments, {charges} charges, {abandoned} of them for a client that had hung up");
+    assert_eq!(charges, PAYMENTS);
+    assert!(abandoned > 0, "no client hung up during a charge");
+}
+
+fn has_no_first(replies: &[Reply]) -> bool {
+    replies.iter().all(|reply| reply.has("idempotent-replayed"))
+}
+
+/// Sends up to four duplicates that hang up at random moments, and two that retry. Returns the receipts, which must be equal.
+async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply> {
+    let mut random = fastrand::Rng::with_seed(payment);
+    let (line, key) =
+        (["POST /pay?millis=100", "POST /wait?millis=100"][random.usize(..2)], format!("payment-{payment}"));
+    let impatient = (0..random.u8(1..=4)).map(|_| {
+        timeout(Duration::from_millis(random.u64(..150)), processes[random.usize(..2)].send(line, &key, &key))
+    });
+    let mut replies: Vec<_> =
+        join_all(impatient).await.into_iter().flatten().filter(|reply| reply.status != 409).collect();
+    let patient = async |process: &Process| loop {
+        match process.send(line, &key, &key).await {
+            reply if reply.status == 409 => sleep(Duration::from_millis(30)).await, // The client's backoff.
+            reply => return reply,
+        }
+    };
+    replies.extend(join_all(processes.iter().map(patient)).await);
+    assert!(replies.iter().all(|reply| reply.status == 201 && reply.saved() == replies[0].saved()), "{replies:?}");
+    assert!(replies[0].body.starts_with(&format!("{key} ")), "{replies:?}");
+    replies
+}
+
+#[tokio::test]
+async fn curl_gets_the_response_that_a_proxy_has_dropped() {
+    let store = Fixture::redis().await;
+    let process = Process::start("http: serve", &store.url).await;
+    let proxy = Proxy::start_before(process.address.clone(), free_port()).await;
+    proxy.arm("POST", 0, Trip::LoseReply(Duration::ZERO));
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["--disable", "--noproxy", "*", "--silent", "--include", "--retry", "3", "--retry-all-errors"]);
+    curl.args(["--header", "Idempotency-Key: 8e03978e", "--header", "Customer: 1", "--data", "by-curl"]);
+    curl.arg(format!("http://{}/pay", proxy.address()));
+    let output = tokio::task::spawn_blocking(move || curl.output()).await.unwrap().unwrap();
+    let output = String::from_utf8_lossy(&output.stdout);
+    assert!(output.starts_with("HTTP/1.1 201") && output.contains("idempotent-replayed: true"), "{output}");
+    assert_eq!(process.get("/runs/by-curl").await, "1");
+}

@@ -1,0 +1,107 @@
+//! The role of a payment service. The query tells its handler what to do.
+
+use std::convert::Infallible;
+use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, Query};
+use axum::http::request::Parts;
+use axum::response::Response;
+use axum::routing::{any, get};
+use distlock::LockManager;
+use distlock::http::IdempotencyLayer;
+use futures_util::stream;
+use harness::process::emit;
+use serde::Deserialize;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tracing::Level;
+
+use crate::events;
+use crate::fixture::{LONG, builder, connect};
+
+pub(super) const LIMIT: usize = 1_000;
+
+/// The bodies of the requests that the handler has seen.
+static RUNS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+static GATE: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(0));
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Orders {
+    status: Option<u16>,
+    retry_after: bool,
+    millis: u64,
+    /// Whether to wait for `GET /open`.
+    gate: bool,
+    size: usize,
+    stream: bool,
+}
+
+pub(super) fn layer(locks: &LockManager) -> IdempotencyLayer {
+    let customer = |head: &Parts| Some(String::from_utf8_lossy(head.headers.get("customer")?.as_bytes()).into_owned());
+    IdempotencyLayer::new(locks.clone(), "api", customer).max_request(LIMIT).max_response(LIMIT)
+}
+
+pub(super) async fn listen(app: Router) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    emit("listening", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, app).into_future());
+    tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await.unwrap();
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn serve(arguments: &[&str]) {
+    events::listen();
+    let locks = connect(arguments[0]).await;
+    let crowded = builder(arguments[0]).max_waiters(1).build().await.unwrap();
+    let once = layer(&locks);
+    let layers = [
+        ("/pay", once.clone()),
+        ("/refund", once.clone()),
+        ("/required", once.clone().required(true)),
+        ("/wait", once.clone().wait(LONG)),
+        ("/short", once.clone().max_hold(Duration::from_secs(1)).wait(LONG)),
+        ("/custom", once.clone().fingerprint(|_, body| body.to_ascii_lowercase()).save_if(|_| true)),
+        ("/wrong", once.keep(Duration::ZERO)),
+        ("/crowded", layer(&crowded).wait(LONG)),
+    ];
+    let runs = async |Path(text): Path<String>| {
+        RUNS.lock().unwrap().iter().filter(|body| body.contains(&text)).count().to_string()
+    };
+    let warnings = async |Path(text): Path<String>| {
+        [Level::WARN, Level::ERROR].map(|level| events::seen_with(level, &text)).concat().concat()
+    };
+    let app = Router::new()
+        .route("/runs/{text}", get(runs))
+        .route("/open", get(async || GATE.add_permits(1)))
+        .route("/warnings/{text}", get(warnings))
+        .route("/shutdown", get(async move || locks.shutdown(Duration::ZERO).await));
+    listen(layers.into_iter().fold(app, |app, (path, layer)| app.route(path, any(pay).layer(layer)))).await;
+}
+
+async fn pay(Query(orders): Query<Orders>, body: String) -> Response {
+    RUNS.lock().unwrap().push(body.clone());
+    if orders.gate {
+        GATE.acquire().await.unwrap().forget();
+    }
+    // The provider has charged, and takes its time to say so.
+    tokio::time::sleep(Duration::from_millis(orders.millis)).await;
+    let id = uuid::Uuid::new_v4();
+    let receipt = format!("{:-<1$}", format!("{body} {id}"), orders.size);
+    let mut response = Response::builder()
+        .status(orders.status.unwrap_or(201))
+        .header("location", format!("/payments/{id}"))
+        .header("link", "<second>")
+        .header("set-cookie", format!("session={id}"))
+        .header("link", &b"<caf\xe9>"[..]);
+    if orders.retry_after {
+        response = response.header("retry-after", 1);
+    }
+    let body =
+        if orders.stream { Body::from_stream(stream::iter([Ok::<_, Infallible>(receipt)])) } else { receipt.into() };
+    response.body(body).unwrap()
+}
