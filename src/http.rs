@@ -42,7 +42,8 @@ use crate::{LockManager, OnLost};
 /// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests with that key get the first response.
 ///
 /// The handler goes on if its client disconnects, so end your program with [`LockManager::shutdown`]. It finds its [`Lease`](crate::Lease)
-/// among the request's extensions. Both bodies must implement `From<Bytes>`, as axum's does.
+/// among the request's extensions. After a disconnect it runs in a task of its own, without your task-locals.
+/// Both bodies must implement `From<Bytes>`, as axum's does.
 #[derive(Clone)]
 #[must_use = "nothing is protected until the layer is added to a service"]
 pub struct IdempotencyLayer(Config);
@@ -93,7 +94,8 @@ impl IdempotencyLayer {
         Self(Config { max_hold: Some(max_hold), ..self.0 })
     }
 
-    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the client gets 500.
+    /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the client gets 500. A handler that
+    /// goes on runs beside its retry, so use [`OnLost::Finish`] only if it works in a transaction with `postgres::hold` and `save`.
     pub fn on_lost(self, on_lost: OnLost) -> Self {
         Self(Config { on_lost, ..self.0 })
     }
@@ -106,6 +108,7 @@ impl IdempotencyLayer {
     /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store.
     ///
     /// A larger body, or one of unknown length, is passed on. The layer then saves only that the work is done, and a retry gets 500.
+    /// [`SavedResponse::of`] always has the default.
     pub fn max_response(self, bytes: usize) -> Self {
         Self(Config { max_response: bytes, ..self.0 })
     }

@@ -64,6 +64,8 @@
 
 #[cfg(feature = "tower")]
 pub mod http;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 
 pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
@@ -76,8 +78,6 @@ pub use distlock_runtime::{
 
 #[cfg(feature = "conformance")]
 pub use distlock_runtime::conformance;
-#[cfg(feature = "postgres")]
-pub use distlock_runtime::postgres;
 #[cfg(feature = "idempotent")]
 pub use distlock_runtime::{IdempotentRequest, JobRun, JobStatus, Schedule, track_replay};
 #[cfg(feature = "test-util")]

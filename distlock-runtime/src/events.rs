@@ -41,7 +41,7 @@ pub(crate) struct Reporter<'a> {
     pub(crate) token: &'a Token,
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
-    pub(crate) is_idempotent: bool,
+    pub(crate) result_key: Option<&'a Key>,
 }
 
 /// What listeners and meters are told.
@@ -168,7 +168,7 @@ impl Reporter<'_> {
             self.tell(Event::Refused(refusal));
         }
         let Refusal { holder, remaining, .. } = refusal;
-        if last && self.is_idempotent {
+        if last && self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index) {
             event!(info, self, "refused", { holder, ?remaining, }, "lock refused: the same work is in progress");
         } else if last {
             event!(warn, self, "refused", { holder, ?remaining, }, "lock refused: it is held");

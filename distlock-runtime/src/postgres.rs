@@ -1,33 +1,5 @@
-//! Locks and your own data in one PostgreSQL. Needs the Cargo feature `postgres`.
-//!
-//! A lock with a `ttl` has one gap: a process may stand still until its lock has expired, and then go on, while another process has the lock.
-//! If the work is in the database that also keeps the locks, one statement closes this gap. [`hold`] holds on to the lock until your
-//! transaction ends. Nobody else gets the lock before.
-//!
-//! ```no_run
-//! use distlock::{LockError, distributed_lock, postgres};
-//! use tokio_postgres::Client;
-//! # #[derive(Debug)] enum OrderError { Lock(LockError), Database(tokio_postgres::Error) }
-//! # impl From<LockError> for OrderError { fn from(error: LockError) -> Self { OrderError::Lock(error) } }
-//! # impl From<tokio_postgres::Error> for OrderError { fn from(error: tokio_postgres::Error) -> Self { OrderError::Database(error) } }
-//!
-//! #[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
-//! async fn pay(id: i64, mut database: Client) -> Result<String, OrderError> {
-//!     let transaction = database.transaction().await?;
-//!     postgres::hold(&transaction, &lease).await?;
-//!     transaction.execute("UPDATE orders SET paid = true WHERE id = $1", &[&id]).await?;
-//!     let receipt = format!("receipt for order {id}");
-//!     postgres::save(&transaction, &lease, &receipt).await?;
-//!     transaction.commit().await?;
-//!     Ok(receipt)
-//! }
-//! ```
-//!
-//! [`save`] makes the result of an idempotent call a part of the transaction. So a crash leaves both the work and its result, or neither.
-//!
-//! For sqlx, use [`sqlx_hold!`] and [`sqlx_save!`]. For other libraries, send a [`Statement`].
+//! What a transaction does with the locks of its function. `distlock::postgres` has the documentation.
 
-mod sqlx;
 mod statement;
 
 use tokio_postgres::Transaction;
@@ -36,11 +8,6 @@ use tokio_postgres::types::Type;
 pub use self::statement::{Statement, hold_parameter, hold_statement};
 #[cfg(feature = "idempotent")]
 pub use self::statement::{save_parameter, save_statement};
-#[doc(inline)]
-pub use crate::__sqlx_hold as sqlx_hold;
-#[cfg(feature = "idempotent")]
-#[doc(inline)]
-pub use crate::__sqlx_save as sqlx_save;
 use crate::LockError;
 use crate::lease::Lease;
 use crate::manager::explain;

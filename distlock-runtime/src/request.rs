@@ -193,7 +193,7 @@ impl Acquisition {
             token: &self.token,
             mode: terms.mode,
             ttl: terms.ttl,
-            is_idempotent: terms.idempotent.is_some(),
+            result_key: self.request.result_key(),
         }
     }
 }

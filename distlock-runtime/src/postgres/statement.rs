@@ -62,7 +62,7 @@ impl Statement {
     /// [`LockError::Lost`]. Any other error becomes the source of a [`LockError::Store`].
     pub fn explain(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> LockError {
         let error = error.into();
-        // Diesel drops an SQLSTATE that it doesn't know. But the messages are those of our own functions, which no server translates.
+        // Diesel drops an SQLSTATE that it doesn't know. But no server translates the messages of our own functions.
         let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| (*error).source());
         let texts: Vec<String> = causes.map(ToString::to_string).collect();
         let says = |message: &str| texts.iter().any(|text| text.contains(message));
@@ -71,6 +71,7 @@ impl Statement {
             return self.lost();
         }
         let text = format!("the database of this transaction failed: {}", OneLine(&error.to_string()));
+        // On a server with another language, the last two count as transient.
         let needs_fix = ["already has a result", "does not exist", "permission denied"].into_iter().any(says);
         self.failed(
             if needs_fix { StoreError::permanent(text) } else { StoreError::transient(text) }.with_source(error),

@@ -2,9 +2,10 @@
 
 use std::future::pending;
 
+use axum::body::Body;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
@@ -15,9 +16,12 @@ use harness::postgres::Database;
 use harness::process::emit;
 use rstest::rstest;
 use sqlx::{PgPool, Postgres, Transaction};
+use tower::ServiceExt;
+use tracing::Level;
 
 use super::Process;
 use super::service::{layer, listen};
+use crate::events;
 use crate::fixture::{LONG, builder, connect};
 
 const STEPS: [&str; 6] = ["begun", "held", "written", "saved", "committed", "rolled-back"];
@@ -151,4 +155,22 @@ async fn errors_are_those_of_a_lock() {
     });
     let error = twice.await.unwrap_err();
     assert!(error.to_string().contains("already has a result") && !error.is_transient() && !error.is_lost(), "{error}");
+}
+
+#[tokio::test]
+async fn a_handler_that_saves_no_response_runs_once_and_is_told_so() {
+    async fn pay(State(pool): State<PgPool>, Extension(lease): Extension<Lease>) {
+        let mut transaction = pool.begin().await.unwrap();
+        sqlx_save!(&mut transaction, &lease, &"receipt").await.unwrap();
+        transaction.commit().await.unwrap();
+    }
+    events::listen();
+    let database = Database::create().await;
+    let app = Router::new().route("/", post(pay)).route_layer(layer(&connect(&database.url()).await));
+    let app = app.with_state(PgPool::connect(&database.url()).await.unwrap());
+    for expected in [200, 500] {
+        let request = Request::post("/").header("idempotency-key", "k").header("customer", "1");
+        assert_eq!(app.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap().status(), expected);
+    }
+    assert_eq!(events::seen_with(Level::ERROR, "expected a `SavedResponse`").len(), 1);
 }
