@@ -1,53 +1,63 @@
-//! Pays an order, writes its receipt and saves the result of the call in one transaction, with `sqlx`.
+//! A payment endpoint that commits its work, its lock and its response in one transaction, with `sqlx`.
 //!
 //! `DATABASE_URL=postgres://.. cargo run -p order-service --example transaction`
 
-use std::error::Error;
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, distributed_lock, postgres};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use axum::{Extension, Json, Router};
+use distlock::http::{IdempotencyLayer, SavedResponse};
+use distlock::{Lease, LockManager, OnLost, postgres};
+use order_service::Failure;
+use order_service::error::Error;
 use sqlx::PgPool;
+use tokio::net::TcpListener;
 
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum PayError {
-    #[error(transparent)]
-    Lock(#[from] LockError),
-    #[error(transparent)]
-    Database(#[from] sqlx::Error),
-}
-
-/// Returns the receipt of the order. However often this is called, the order is paid once.
-#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
-async fn pay(database: PgPool, id: i64) -> Result<String, PayError> {
+async fn pay(
+    State(database): State<PgPool>,
+    Extension(lease): Extension<Lease>,
+    Json(cents): Json<i64>,
+) -> Result<Response, Error> {
     let mut transaction = database.begin().await?;
-    // Nobody else gets the lock before this transaction ends, even if this process stands still for a minute.
-    let lock = postgres::hold_parameter(&lease);
-    sqlx::query("SELECT distlock_hold($1)").bind(lock).execute(&mut *transaction).await?;
-    let receipt = format!("receipt for order {id}");
-    sqlx::query("INSERT INTO receipts VALUES ($1, $2)").bind(id).bind(&receipt).execute(&mut *transaction).await?;
-    // Later calls return this receipt. It's there if the work is.
-    let result = postgres::save_parameter(&lease, &receipt)?;
-    sqlx::query("SELECT distlock_save($1)").bind(result).execute(&mut *transaction).await?;
+    // Nobody else gets the lock before this transaction ends, even if this process is paused for a minute.
+    postgres::sqlx_hold!(&mut transaction, &lease).await?;
+    let insert = sqlx::query_scalar("INSERT INTO receipts (cents) VALUES ($1) RETURNING id").bind(cents);
+    let id: i64 = insert.fetch_one(&mut *transaction).await?;
+    let mut response = (StatusCode::CREATED, format!("receipt {id}")).into_response();
+    // A retry gets this response. It's there if the work is.
+    postgres::sqlx_save!(&mut transaction, &lease, &SavedResponse::of(&mut response).await).await?;
     transaction.commit().await?;
-    Ok(receipt)
+    Ok(response)
 }
 
-/// Pays an order three times at once. Returns the receipts.
-pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Box<dyn Error>> {
+/// Sends one payment three times at once. Returns the receipts.
+pub(crate) async fn tap_three_times(url: &str) -> Result<[String; 3], Failure> {
     let database = PgPool::connect(url).await?;
-    sqlx::query("CREATE TABLE IF NOT EXISTS receipts (order_id bigint, receipt text)").execute(&database).await?;
+    sqlx::query("CREATE TABLE IF NOT EXISTS receipts (id bigserial, cents bigint)").execute(&database).await?;
     let locks = LockManager::connect(url).await?;
     locks.migrate().await?;
-    let (one, two, three) = locks
-        .scope(async { tokio::join!(pay(database.clone(), 42), pay(database.clone(), 42), pay(database.clone(), 42)) })
-        .await;
+    // This example has no login. Your scope is the id of the authenticated customer.
+    let once = IdempotencyLayer::new(locks.clone(), "api", |_| Some("anonymous".to_owned()));
+    // sqlx 0.8 leaves a transaction open if `begin()` is dropped. With `hold`, a handler that goes on does no harm.
+    let once = once.required(true).wait(Duration::from_secs(60)).on_lost(OnLost::Finish);
+    let app = Router::new().route("/payments", post(pay)).route_layer(once).with_state(database);
+
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let request = reqwest::Client::new().post(format!("http://{}/payments", listener.local_addr()?));
+    let request = request.header("Idempotency-Key", "8e03978e").json(&1_200);
+    tokio::spawn(axum::serve(listener, app).into_future());
+    let tap = async || Ok::<_, Failure>(request.try_clone().ok_or("no copy")?.send().await?.text().await?);
+    let receipts = tokio::try_join!(tap(), tap(), tap())?;
     locks.shutdown(Duration::from_secs(5)).await;
-    Ok([one?, two?, three?])
+    Ok(receipts.into())
 }
 
 #[allow(dead_code, reason = "a test only uses what is above")]
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Failure> {
     let url = std::env::var("DATABASE_URL").map_err(|_| "set DATABASE_URL to postgres://..")?;
     println!("{:?}", tap_three_times(&url).await?);
     Ok(())

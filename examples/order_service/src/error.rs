@@ -23,9 +23,6 @@ pub enum Error {
     /// The idempotency key was used for something else. Usually distlock notices that, and returns [`LockError::DifferentRequest`].
     #[error("an earlier request was a different one")]
     DifferentRequest,
-    /// No idempotency key.
-    #[error("the header `Idempotency-Key` is missing")]
-    KeyMissing,
     /// The provider was asked before, by somebody who didn't live to hear the answer.
     #[error("an earlier payment of this order may still be charged")]
     Unsettled {
@@ -89,7 +86,6 @@ impl Error {
             Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest => "different_request",
             Error::Lock(_) => "lock",
             Error::Late => "late",
-            Error::KeyMissing => "key_missing",
             Error::Unsettled { .. } => "unsettled",
             Error::Delayed => "delayed",
             Error::NotCharged(_) => "not_charged",
@@ -108,15 +104,12 @@ impl Error {
     /// The status that says it.
     pub fn status(&self) -> StatusCode {
         match self {
-            Error::Lock(LockError::Busy { .. }) | Error::Unsettled { .. } | Error::NotEnough(_) => StatusCode::CONFLICT,
-            Error::Lock(LockError::InvalidKey { .. }) | Error::KeyMissing => StatusCode::BAD_REQUEST,
-            Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest | Error::Invalid(_) => {
-                StatusCode::UNPROCESSABLE_ENTITY
+            // After a lost lock, the next request finds out what was done. So that is a 503 here.
+            Error::Lock(error) if !error.is_lost() => {
+                StatusCode::from_u16(error.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
             }
-            Error::Lock(LockError::InvalidOption { .. } | LockError::UnreadableResult { .. }) => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            // Lost, the server is down, or this instance is going down.
+            Error::Unsettled { .. } | Error::NotEnough(_) => StatusCode::CONFLICT,
+            Error::DifferentRequest | Error::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
             Error::Lock(_) | Error::Late | Error::Delayed | Error::TimedOut | Error::Redis(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

@@ -13,13 +13,14 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use distlock::http::IdempotencyLayer;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::Failure;
 use crate::app::{self, App};
-use crate::config::ServeConfig;
+use crate::config::{Protection, ServeConfig};
 use crate::error::Error;
 use crate::{observe, reconcile};
 
@@ -67,13 +68,20 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
 
 /// All routes.
 pub fn router(app: Arc<App>) -> Router {
+    // This service has no login. Yours returns the id of the authenticated customer.
+    let once = IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
+    let once = once.required(true).wait(app.config.wait).max_hold(app.longest_request());
+    let pay = match app.config.protection {
+        Protection::DeviceKey => post(handlers::pay).route_layer(once.clone()),
+        _ => post(handlers::pay),
+    };
     Router::new()
         .route("/orders", post(handlers::add_order))
         .route("/orders/{id}", get(handlers::order))
-        .route("/orders/{id}/pay", post(handlers::pay))
+        .route("/orders/{id}/pay", pay)
         .route("/accounts", post(handlers::add_account))
         .route("/accounts/{id}", get(handlers::account))
-        .route("/transfers", post(handlers::transfer))
+        .route("/transfers", post(handlers::transfer).route_layer(once))
         .route("/stock", post(handlers::set_stock))
         .route("/stock/{sku}", get(handlers::stock))
         .route("/stock/{sku}/reserve", post(handlers::reserve))

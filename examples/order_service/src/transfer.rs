@@ -2,8 +2,6 @@
 //!
 //! Inside one database, a transaction that locks both rows would do. You need the locks if the accounts are in two databases.
 
-use std::sync::Arc;
-
 use distlock::{FencingToken, Lease, distributed_lock};
 use serde::{Deserialize, Serialize};
 use sqlx::{AnyConnection, Row};
@@ -23,34 +21,30 @@ pub struct Transfer {
     pub amount: i64,
 }
 
-/// Moves money, once for each idempotency key. The customer may want to send the same amount again, so nothing but this key says
-/// whether two requests are one transfer.
+/// Moves money, once for each `key`, which the `IdempotencyLayer` makes of the request's header. The customer may want to send the same
+/// amount again, so nothing but this key says whether two requests are one transfer.
 ///
 /// # Errors
 ///
 /// [`Error::NotEnough`], [`Error::NotFound`], [`Error::DifferentRequest`], and those of the lock and the database. After a lost lock, the
 /// money may have been moved. The same request with the same key may be sent again after every error.
 #[distributed_lock(
-    keys = ["transfer:<key>", "account:<transfer.from>", "account:<transfer.to>"],
-    idempotent = "24h",
-    name = "transfer",
-    fingerprint = transfer,
-    on_drop = finish,
+    keys = ["account:<transfer.from>", "account:<transfer.to>"],
     wait = app.config.wait,
     max_hold = app.max_hold(),
     lease = lease,
     fencing_token = token,
     manager = app.locks
 )]
-pub async fn transfer(app: Arc<App>, key: String, transfer: Transfer) -> Result<(), Error> {
+pub async fn transfer(app: &App, key: &str, transfer: &Transfer) -> Result<(), Error> {
     if transfer.from == transfer.to || transfer.amount <= 0 {
         return Err(Error::Invalid("a transfer has two accounts and a positive amount"));
     }
     // An earlier call may have moved the money, and crashed before distlock could save that.
-    match app.store.transfer(&key).await? {
-        Some(earlier) if earlier == transfer => Ok(()),
+    match app.store.transfer(key).await? {
+        Some(earlier) if earlier == *transfer => Ok(()),
         Some(_) => Err(Error::DifferentRequest),
-        None => move_money(&app, &key, &transfer, &lease, token).await,
+        None => move_money(app, key, transfer, &lease, token).await,
     }
 }
 
@@ -180,15 +174,14 @@ mod tests {
     #[tokio::test]
     async fn money_is_moved_once_even_if_distlock_has_forgotten_it() {
         let folder = tempfile::tempdir().unwrap();
-        let app = Arc::new(App::in_folder(&folder).await);
+        let app = App::in_folder(&folder).await;
         let (from, to) = (app.store.add_account(10).await.unwrap(), app.store.add_account(0).await.unwrap());
         let first = Transfer { from, to, amount: 10 };
         for _ in 0..2 {
-            transfer(app.clone(), "key".to_owned(), first.clone()).await.unwrap();
-            assert!(app.locks.forget("transfer:key").await.unwrap(), "distlock had no result to forget");
+            transfer(&app, "key", &first).await.unwrap();
         }
         assert_eq!(app.store.balance(&first.to).await.unwrap(), 10);
-        let other = transfer(app, "key".to_owned(), Transfer { amount: 1, ..first }).await;
+        let other = transfer(&app, "key", &Transfer { amount: 1, ..first }).await;
         assert!(matches!(other, Err(Error::DifferentRequest)), "{other:?}");
     }
 }

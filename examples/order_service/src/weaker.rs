@@ -10,31 +10,19 @@ use crate::error::Error;
 use crate::pay::{self, Receipt};
 use crate::provider::Charged;
 
-/// Pays an order as protected as the configuration says. `device` is the idempotency key that the customer's device has sent.
+/// Pays an order as protected as the configuration says.
 ///
 /// # Errors
 ///
 /// Those of [`pay`](crate::pay::pay).
-pub async fn pay(app: &Arc<App>, order: &str, amount: i64, device: &str) -> Result<Receipt, Error> {
+pub async fn pay(app: &Arc<App>, order: &str, amount: i64) -> Result<Receipt, Error> {
     match app.config.protection {
-        Protection::None => charge_if_open(app, order, amount).await,
-        Protection::DeviceKey => once_for_each_device(app, order, amount, device).await,
+        // For the device's key, the router has a layer.
+        Protection::None | Protection::DeviceKey => charge_if_open(app, order, amount).await,
         Protection::Lock => one_at_a_time(app, order, amount).await,
         Protection::Idempotent => once(app, order, amount).await,
         Protection::All => pay::pay(app.clone(), order.to_owned(), amount).await,
     }
-}
-
-#[distributed_lock(
-    key = "device:<device>",
-    idempotent = "24h",
-    fingerprint = (order, amount),
-    wait = app.config.wait,
-    max_hold = app.max_hold(),
-    manager = app.locks
-)]
-async fn once_for_each_device(app: &App, order: &str, amount: i64, device: &str) -> Result<Receipt, Error> {
-    charge_if_open(app, order, amount).await
 }
 
 #[distributed_lock(key = "order:<order>", wait = app.config.wait, max_hold = app.max_hold(), manager = app.locks)]

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use distlock::Lease;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::read::{Body, Id, Name, idempotency_key};
+use super::read::{Body, Id, Name};
 use crate::app::App;
 use crate::config::Protection;
 use crate::error::Error;
@@ -80,14 +81,13 @@ pub(super) async fn order(State(app): Shared, Id(id): Id) -> Result<Json<OrderVi
 pub(super) async fn pay(
     State(app): Shared,
     Id(order): Id,
-    headers: HeaderMap,
     Body(Agreed { amount }): Body<Agreed>,
 ) -> Result<Json<Receipt>, Error> {
     // `pay` finishes without this task, too. The task counts its outcome even after a panic, or if the customer hangs up.
     let at_work = tokio::spawn(async move {
         let outcome = match app.config.protection {
             Protection::All => pay::pay(app, order, amount).await,
-            _ => weaker::pay(&app, &order, amount, &idempotency_key(&headers)?).await,
+            _ => weaker::pay(&app, &order, amount).await,
         };
         observe::note_payment(&outcome);
         outcome.map(Json)
@@ -113,11 +113,11 @@ pub(super) async fn account(State(app): Shared, Id(id): Id) -> Told {
 
 pub(super) async fn transfer(
     State(app): Shared,
-    headers: HeaderMap,
+    Extension(request): Extension<Lease>,
     Body(new): Body<NewTransfer>,
 ) -> Result<Json<Transfer>, Error> {
     let transfer = Transfer { from: new.from.0, to: new.to.0, amount: new.amount };
-    transfer::transfer(app, idempotency_key(&headers)?, transfer.clone()).await?;
+    transfer::transfer(&app, request.key(), &transfer).await?;
     Ok(Json(transfer))
 }
 

@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
 
@@ -64,14 +64,6 @@ impl TryFrom<String> for Name {
 /// Postgres stores no NUL, and nobody can read the others.
 fn is_name(text: &str) -> bool {
     text.len() <= LONGEST_NAME && !text.trim().is_empty() && !text.chars().any(char::is_control)
-}
-
-/// Reads the header `Idempotency-Key`.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, Error> {
-    let key = headers.get("idempotency-key").ok_or(Error::KeyMissing)?.to_str().ok();
-    key.filter(|key| (1..=255).contains(&key.len()))
-        .map(str::to_owned)
-        .ok_or(Error::Invalid("an idempotency key is 1 to 255 visible ASCII characters"))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::harness::Postgres;
 async fn three_taps_pay_once() {
     let database = Postgres::start().await;
     let receipts = example::tap_three_times(&database.url()).await.unwrap();
-    assert_eq!(receipts, ["receipt for order 42"; 3]);
+    assert_eq!(receipts, ["receipt 1"; 3]);
     let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM receipts")
         .fetch_one(&sqlx::PgPool::connect(&database.url()).await.unwrap())
         .await

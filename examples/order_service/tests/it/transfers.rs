@@ -84,9 +84,9 @@ async fn a_transfer_that_is_sent_again_with_its_key_is_made_once(instances: &[&C
     assert_eq!((balance(instances[0], &one).await, balance(instances[0], &other).await), (970, 30));
     let another = json!({ "from": one, "to": other, "amount": 31 });
     let reused = instances[0].post_with("once", "/transfers", &another).await;
-    assert_eq!((reused.status, reused.body["kind"].as_str()), (422, Some("different_request")), "{reused:?}");
+    assert_eq!((reused.status, reused.body["type"].as_str()), (422, Some("urn:distlock:key-reused")), "{reused:?}");
     let unreadable = instances[0].post_with(&"k".repeat(256), "/transfers", &another).await;
-    assert_eq!(unreadable.status, 422, "what its sender relies on must not be left out: {unreadable:?}");
+    assert_eq!(unreadable.status, 400, "what its sender relies on must not be left out: {unreadable:?}");
     assert_eq!(balance(instances[0], &one).await, 970);
 }
 
@@ -98,7 +98,7 @@ async fn a_transfer_needs_a_key() {
     let request = reqwest::Client::new().post(format!("{}/transfers", customer.service.url));
     let reply = request.json(&json!({ "from": one, "to": other, "amount": 1 })).send().await.unwrap();
     assert_eq!(reply.status(), 400);
-    assert_eq!(reply.json::<serde_json::Value>().await.unwrap()["kind"], "key_missing");
+    assert_eq!(reply.json::<serde_json::Value>().await.unwrap()["type"], "urn:distlock:key-missing");
     assert_eq!(balance(&customer, &one).await, 10);
 }
 

@@ -80,7 +80,9 @@ impl Customer {
     pub(crate) async fn post_at_last(&self, path: &str, body: &Value) -> Reply {
         eventually("the lock is to be had", async || {
             let reply = self.post(path, body).await;
-            let is_refused = reply.body["kind"] == "busy" || reply.body["kind"] == "lock";
+            let is_refused = reply.body["kind"] == "busy"
+                || reply.body["kind"] == "lock"
+                || reply.body["type"] == "urn:distlock:unavailable";
             (!is_refused).then_some(reply)
         })
         .await
