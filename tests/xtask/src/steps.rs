@@ -12,7 +12,8 @@ macro_rules! cargo {
 
 const BUILD: &[Step<'_>] = &[
     ("formatting", "cargo fmt --all --check"),
-    ("formatting of the comparison", "cargo fmt --manifest-path tests/compare/Cargo.toml --check"),
+    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
+    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
     ("build", cargo!(build "--bins --examples --tests")),
     ("build of the tests of compiler messages", cargo!(build "--test ui --test macro_parity")),
 ];
@@ -36,7 +37,7 @@ const BACKGROUND: &[Step<'_>] = &[
     ("quickstart", "examples/quickstart"),
     (
         "clippy on the comparison",
-        "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --all-targets -- --deny warnings",
+        "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
     ),
 ];
 
@@ -44,6 +45,11 @@ const FULL: &[Step<'_>] = &[
     (
         "semver",
         "cargo semver-checks -p distlock -p distlock-runtime --all-features --baseline-rev a0b90d8 --release-type minor",
+    ),
+    ("tower alone", "cargo clippy --package distlock --no-default-features --features tower -- --deny warnings"),
+    (
+        "PostgreSQL alone",
+        "cargo clippy --package distlock --no-default-features --features postgres -- --deny warnings",
     ),
     ("etcd alone", "cargo clippy --package distlock --no-default-features --features etcd -- --deny warnings"),
     (
@@ -55,6 +61,11 @@ const FULL: &[Step<'_>] = &[
         "cargo clippy --package distlock --no-default-features --features kubernetes -- --deny warnings",
     ),
     ("tests of the comparison", "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target"),
+    (
+        "clippy on the ORM examples",
+        "cargo clippy --manifest-path examples/orms/Cargo.toml --target-dir target --all-targets -- --deny warnings",
+    ),
+    ("ORM examples", "cargo test --manifest-path examples/orms/Cargo.toml --target-dir target"),
     ("load", cargo!(test "--test load -- --test-threads 1")),
     ("new seeds", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
     ("ten years of a job", cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas")),

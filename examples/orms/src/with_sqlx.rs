@@ -1,0 +1,17 @@
+//! With sqlx 0.9.
+
+use distlock::{distributed_lock, postgres};
+use sqlx::PgPool;
+
+use crate::Error;
+
+#[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+pub async fn pay(database: PgPool, id: i64) -> Result<String, Error> {
+    let mut transaction = database.begin().await?;
+    postgres::sqlx_hold!(&mut transaction, &lease).await?;
+    sqlx::query("INSERT INTO receipts VALUES ($1)").bind(id).execute(&mut *transaction).await?;
+    let receipt = format!("receipt for order {id}");
+    postgres::sqlx_save!(&mut transaction, &lease, &receipt).await?;
+    transaction.commit().await?;
+    Ok(receipt)
+}

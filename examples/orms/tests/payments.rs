@@ -1,0 +1,44 @@
+//! Each example pays once, and writes nothing under a lock that is gone.
+
+use std::time::Duration;
+
+use diesel_async::{AsyncConnection, AsyncPgConnection};
+use distlock::{LockError, LockManager};
+use distlock_orms::{Error, with_diesel, with_sea_orm, with_sqlx};
+use harness::postgres::Database;
+
+const LONG: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn diesel() {
+    check(async |url, id| with_diesel::pay(AsyncPgConnection::establish(url).await?, id).await).await;
+}
+
+#[tokio::test]
+async fn sea_orm() {
+    check(async |url, id| with_sea_orm::pay(sea_orm::Database::connect(url).await?, id).await).await;
+}
+
+#[tokio::test]
+async fn sqlx() {
+    check(async |url, id| with_sqlx::pay(sqlx::PgPool::connect(url).await?, id).await).await;
+}
+
+async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
+    let database = Database::create().await;
+    let url = database.url();
+    let locks = LockManager::builder().url(&url).ttl(10 * LONG).command_timeout(LONG).build().await.unwrap();
+    locks.migrate().await.unwrap();
+    database.run("CREATE TABLE receipts (id bigint)").await;
+    for _ in 0..2 {
+        assert_eq!(locks.scope(pay(&url, 1)).await.unwrap(), "receipt for order 1");
+    }
+    // The inner call reenters a lock that only the database knows to be gone.
+    let late = locks.lock("order:2").run(async {
+        database.run("DELETE FROM distlock_locks").await;
+        pay(&url, 2).await
+    });
+    let error = locks.scope(late).await.unwrap_err();
+    assert!(error.downcast_ref().is_some_and(LockError::is_lost), "{error}");
+    assert_eq!(database.query("SELECT FROM receipts").await.len(), 1);
+}
