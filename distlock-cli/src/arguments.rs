@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::output::printable;
+use crate::escape::printable;
 use crate::variables::unquoted;
 
 const EXIT_CODES: &str = "Exit codes:

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use distlock::LockError;
 
-use crate::output::printable;
+use crate::escape::printable;
 
 pub(crate) const NEGATIVE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;

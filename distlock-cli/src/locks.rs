@@ -10,8 +10,9 @@ use distlock::LockManager;
 use distlock::store::Lock;
 use serde_json::{Value, json};
 
+use crate::escape::printable;
 use crate::failure::{Failure, NEGATIVE, Outcome, note};
-use crate::output::{Output, printable, timestamp};
+use crate::output::{Output, timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 

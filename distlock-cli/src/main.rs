@@ -9,6 +9,7 @@ mod locks;
 mod doctor;
 mod output;
 mod failure;
+mod escape;
 
 use std::io;
 use std::process::ExitCode;

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use tabwriter::TabWriter;
 
+use crate::escape::{escaped, printable};
 use crate::failure::Failure;
 
 #[derive(Clone, Copy)]
@@ -37,25 +38,6 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
     }
     let aligned = table.into_inner().unwrap_or_default();
     String::from_utf8_lossy(&aligned).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
-}
-
-pub(crate) fn printable(text: &str) -> String {
-    escaped(text, |text, c| text.extend(c.escape_default()))
-}
-
-/// Escapes control characters, and those that end a line or change the direction of the text.
-fn escaped(text: &str, escape: impl Fn(&mut String, char)) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control()
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-        {
-            escape(&mut safe, c);
-        } else {
-            safe.push(c);
-        }
-    }
-    safe
 }
 
 /// A time in UTC. `None` before 1970 and after 9999.

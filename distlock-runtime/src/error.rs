@@ -161,9 +161,6 @@ pub enum LostReason {
     Revoked,
 }
 
-/// The one reason of [`LockError::DifferentRequest`] that is the end user's mistake, and not the program's.
-pub(crate) const OTHER_FINGERPRINT: &str = "it has another fingerprint";
-
 /// Refuses the value of an option.
 pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockError {
     LockError::InvalidOption { option, reason: reason.into() }

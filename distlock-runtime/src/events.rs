@@ -27,7 +27,6 @@ pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
 pub(crate) use self::mistakes::{in_memory, not_run, polled_after_its_end, prefix_ignored, setting_ignored};
 pub(crate) use self::revocation::revoked;
-use crate::error::OTHER_FINGERPRINT;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};
 use crate::token::Token;
@@ -122,7 +121,7 @@ impl Reporter<'_> {
                 }
                 _ => "the work was done before, but its saved result can't be read; the function didn't run",
             };
-            if matches!(error, LockError::DifferentRequest { reason, .. } if reason == OTHER_FINGERPRINT) {
+            if self.context.has_other_fingerprint() {
                 event!(info, self, "not replayed", {}, "{text}");
             } else {
                 event!(warn, self, "not replayed", {}, "{text}");

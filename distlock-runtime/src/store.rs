@@ -89,8 +89,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::answers::{Acquired, Grant, Refusal, Released, Renewed, WaitEvent};
+pub(crate) use self::error::Cause;
 pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
+pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
 pub use self::simple::{each, one_by_one};
 pub(crate) use self::status::paged;
@@ -287,7 +289,7 @@ fn no_results() -> StoreError {
 }
 
 fn lacks(method: &str) -> StoreError {
-    StoreError::permanent(format!("this store doesn't implement `Store::{method}`"))
+    StoreError::permanent(format!("this store doesn't implement `Store::{method}`")).because(Cause::NotImplemented)
 }
 
 /// The future that a store returns. It is boxed, so that a URL can choose the store.

@@ -36,7 +36,7 @@
 //! # Ok(()) }
 //! ```
 
-mod store;
+pub(crate) mod store;
 
 pub use self::store::TestStore;
 use crate::call;

@@ -5,7 +5,8 @@ use std::time::SystemTime;
 use distlock::{Holder, JobStatus, LockMode, LockStatus, SavedResult};
 
 use super::json;
-use crate::output::{brief, printable, table, timestamp};
+use crate::escape::printable;
+use crate::output::{brief, table, timestamp};
 
 /// What an older version or another client hasn't stored.
 const UNKNOWN: &str = "?";

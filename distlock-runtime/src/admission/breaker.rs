@@ -214,7 +214,7 @@ impl Probe {
                 return log.into_iter().for_each(OutageLog::back_but_refusing);
             }
             if Time::now().saturating_since(begin) >= GRACE {
-                incident.state().down = Some((error.copy(), latency));
+                incident.state().down = Some((error.clone(), latency));
                 breaker.lanes.reset(incident.shard);
                 log.get_or_insert_with(|| breaker.log.down(begin, &error)).still_down(&error);
             }

@@ -1,16 +1,11 @@
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::select;
-
-use super::attempts::acquire_with_retries;
+use super::acquiring::Acquiring;
 use super::claim::NoLock;
-use super::engine::{Engine, Entered};
+use super::engine::Engine;
 use super::guard::LockGuard;
 use super::nested::NestedCall;
-use super::result_poll::{look_for_result, poll_for_result};
-use super::{wait, wait_all};
+use super::result_poll::look_for_result;
 use crate::events::Search;
 use crate::request::Acquisition;
 use crate::store::StoreError;
@@ -94,21 +89,15 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
             Box::pin(look_for_result(&call.engine, request, call.lane)).await?;
         }
     }
-    let found = match request.terms.wait {
-        None => acquire_with_retries(call, acquisition).await,
-        Some(wait) if request.keys.len() == 1 => wait::wait_for_one(call, acquisition, wait).await,
-        Some(wait) => Box::pin(wait_for_several(call, acquisition, wait)).await,
+    let mut acquiring = Acquiring::new(call, acquisition, request.terms.wait);
+    let guard = if request.terms.wait.is_none() {
+        let lease = acquiring.with_retries().await?;
+        acquiring.into_guard(lease)
+    } else if request.keys.len() == 1 {
+        acquiring.wait_for_one().await?.into_guard(acquiring)
+    } else {
+        let lease = Box::pin(acquiring.wait_for_several()).await?;
+        acquiring.into_guard(lease)
     };
-    Ok(found?.reported()?)
-}
-
-/// Waits for several locks. Meanwhile, an idempotent call polls for its result.
-async fn wait_for_several(call: Entered, acquisition: &Acquisition, wait: Duration) -> Result<LockGuard, NoLock> {
-    let (engine, request) = (call.engine.clone(), &acquisition.request);
-    let waiting = pin!(wait_all::wait_for_all(call, acquisition, wait));
-    if request.result_key().is_none() {
-        return waiting.await;
-    }
-    // Both go on at the same time. If the store is slow to answer one of them, the other doesn't wait for that.
-    select(waiting, pin!(async { Err(poll_for_result(&engine, request).await) })).await.factor_first().0
+    Ok(guard.reported()?)
 }

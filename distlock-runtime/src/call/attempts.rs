@@ -2,155 +2,117 @@
 
 use std::time::Duration;
 
-use super::admit::admit;
-use super::claim::{Claim, NoLock, Refused};
-use super::engine::Entered;
-use super::front::last_heard;
-use super::guard::LockGuard;
-use crate::LockError;
+use super::acquiring::{Acquiring, Attempt, SHORTEST_WAIT};
+use super::claim::{NoLock, Refused};
+use super::engine::AGAIN;
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
 use crate::queue::{LONGEST_SILENCE, LocalQueue};
 use crate::request::Acquisition;
-
-/// A wait isn't shorter than this once the store is asked, so that a free lock is found in any case.
-pub(super) const SHORTEST_WAIT: Duration = Duration::from_millis(100);
-
-/// How long a request may take, with the time that it takes to connect. Others of this process don't wait for longer.
-const LONGEST_REQUEST: Duration = Duration::from_secs(5);
+use crate::store::WILL_QUEUE;
 
 /// The longest pause between two attempts of a call with `wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
 
-/// The pause after a failed request, where the caller goes on at once.
-pub(super) const AGAIN: Duration = Duration::from_millis(50);
-
-/// Asks until the locks are granted, the attempts are used up, or an answer says that asking is of no use.
-pub(super) async fn acquire_with_retries(mut call: Entered, acquisition: &Acquisition) -> Result<LockGuard, NoLock> {
-    let request = &acquisition.request;
-    let started = Time::now();
-    let mut claim = Claim::new(call.engine.clone(), acquisition.clone());
-    let (mut pauses, mut asked) = (None, started);
-    loop {
-        let admitted = admit(&mut call, acquisition, None, None).await?;
-        let refused = match claim.ask(admitted, request.next_try()).await {
-            Ok(lease) => return Ok(LockGuard::new(call, lease)),
-            Err(refused) => refused,
-        };
-        if request.context.attempts() > request.terms.retry || refused.is_permanent() {
-            return Err(refused.give_up(acquisition, started));
-        }
-        refused.report(acquisition, false);
-        let pause = pauses.get_or_insert_with(|| request.terms.backoff.pauses()).next(refused.remaining());
-        call.engine.pause(pause + spread(&refused, asked)).await?;
-        asked = Time::now();
-    }
-}
-
-/// Asks for locks that are probably free, as a call without `wait` does. That costs the store much less than its queue.
-///
-/// It overtakes nobody, because a lock goes to those who wait when it's released. Only after its holder has crashed can this be faster than the
-/// first of them.
-///
-/// A refusal that is returned means that the call has to wait.
-pub(super) async fn try_first(
-    call: &mut Entered,
-    acquisition: &Acquisition,
-    front: Option<&LocalQueue>,
-    (started, until): (Time, Time),
-) -> Result<Result<Lease, Refused>, NoLock> {
-    let timeout = acquisition.request.terms.command_timeout.min(until.saturating_since(started).max(SHORTEST_WAIT) / 2);
-    let admitted = admit(call, acquisition, Some(until), front).await?;
-    front.inspect(|queue| queue.expect_within(LONGEST_REQUEST));
-    let (was_sent, mut claim) = (admitted.is_ok(), Claim::new(call.engine.clone(), acquisition.clone()));
-    match claim.ask_within(admitted, timeout, Some(Duration::ZERO)).await {
-        Err(refused) if refused.is_permanent() || !was_sent => Err(refused.give_up(acquisition, started)),
-        Err(failure @ Refused::Failed(_)) => {
-            Box::pin(repeat_until_answered(call, acquisition, front, (started, until), claim, failure)).await
-        }
-        // The store says the same again when the call waits there. Then it is reported.
-        answer => Ok(answer),
-    }
-}
-
-/// Repeats a failed attempt with the same token. With a new one, the call might wait for the lock that its own late request has set.
-async fn repeat_until_answered(
-    call: &mut Entered,
-    acquisition: &Acquisition,
-    front: Option<&LocalQueue>,
-    (started, until): (Time, Time),
-    mut claim: Claim,
-    mut failure: Refused,
-) -> Result<Result<Lease, Refused>, NoLock> {
-    // The timeout may have been this process's own stall, so there is one more attempt in any case.
-    let (until, mut pause) = (until.max(Time::now().saturating_add(SHORTEST_WAIT)), Duration::ZERO);
-    while !failure.is_permanent() && Time::now() < until {
-        call.begin_to_wait(&acquisition.request)?;
-        front.inspect(|queue| failure.tell(queue));
-        failure.report(acquisition, false);
-        call.engine.pause(pause.mul_f64(0.5 + fastrand::f64() / 2.0).min(until.saturating_since(Time::now()))).await?;
-        pause = (2 * pause).clamp(AGAIN, LONGEST_PAUSE);
-        match attempt(call, acquisition, &mut claim, front, until, Some(Duration::ZERO)).await? {
-            Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => failure = refused,
-            Some(answer) => return Ok(answer),
-            None => return Err(failure.into_no_lock(&acquisition.request, started)),
+impl Acquiring<'_> {
+    /// Asks until the locks are granted, the attempts are used up, or an answer says that asking is of no use.
+    pub(super) async fn with_retries(&mut self) -> Result<Lease, NoLock> {
+        let request = self.request();
+        let mut pauses = None;
+        let mut asked = self.started;
+        loop {
+            let admitted = self.admit(None).await?;
+            let refused = match self.claim.ask(admitted, request.terms.command_timeout, request.next_try()).await {
+                Ok(lease) => return Ok(lease),
+                Err(refused) => refused,
+            };
+            if request.context.attempts() > request.terms.retry || refused.is_permanent() {
+                return Err(self.give_up(refused));
+            }
+            refused.report(self.acquisition, false);
+            let pause = pauses.get_or_insert_with(|| request.terms.backoff.pauses()).next(refused.remaining());
+            self.call.engine.pause(pause + spread(&refused, asked)).await?;
+            asked = Time::now();
         }
     }
-    Err(failure.give_up(acquisition, started))
-}
 
-/// Asks a store without a queue again and again.
-pub(super) async fn poll(
-    call: &mut Entered,
-    acquisition: &Acquisition,
-    queue: &LocalQueue,
-    (started, until): (Time, Time),
-) -> Result<Lease, NoLock> {
-    let request = &acquisition.request;
-    let mut pauses = request.terms.backoff.pauses();
-    if queue.was_ours() || request.context.attempts() > 0 {
-        // Callers of other processes get a chance to ask.
-        call.engine.pause(pauses.jitter()).await?;
-    }
-    // The call may have asked before, and what that has left is released meanwhile.
-    let mut claim = Claim::new(call.engine.clone(), Acquisition::new(request.clone()));
-    loop {
-        let asked = Time::now();
-        call.lane = Lane::Waiter;
-        let refused = match attempt(call, acquisition, &mut claim, Some(queue), until, None).await? {
-            Some(Ok(lease)) => return Ok(lease),
-            Some(Err(refused)) => refused,
-            // That there was no time for an answer says nothing about the store. What was heard before does.
-            None => last_heard(&call.engine, queue),
-        };
-        let now = Time::now();
-        refused.tell(queue);
-        if now >= until || refused.is_permanent() {
-            return Err(refused.give_up(acquisition, started));
+    /// Asks for locks that are probably free, which costs the store much less than its queue. Returns `None` if the call has to wait.
+    ///
+    /// It overtakes nobody, because a lock goes to those who wait when it's released. Only after its holder has crashed can this be faster
+    /// than the first of them.
+    pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
+        let half_of_the_wait = self.deadline.saturating_since(self.started).max(SHORTEST_WAIT) / 2;
+        let timeout = self.request().terms.command_timeout.min(half_of_the_wait);
+        let admitted = self.admit(Some(self.deadline)).await?;
+        self.announce_request();
+        let was_sent = admitted.is_ok();
+        match self.claim.ask(admitted, timeout, WILL_QUEUE).await {
+            Ok(lease) => Ok(Some(lease)),
+            Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
+            Err(failure @ Refused::Failed(_)) => Box::pin(self.repeat_until_answered(failure)).await,
+            Err(refused) => Ok(self.must_wait(&refused)),
         }
-        refused.report(acquisition, false);
-        let pause = pauses.next(refused.remaining()).min(LONGEST_PAUSE + pauses.jitter()) + spread(&refused, asked);
-        queue.expect_within(pause + LONGEST_SILENCE);
-        call.engine.pause(pause.min(until.saturating_since(now))).await?;
     }
-}
 
-/// Makes one attempt. Returns `None` if the time is over before its answer.
-pub(super) async fn attempt(
-    call: &mut Entered,
-    acquisition: &Acquisition,
-    claim: &mut Claim,
-    front: Option<&LocalQueue>,
-    until: Time,
-    next_try: Option<Duration>,
-) -> Result<Option<Result<Lease, Refused>>, LockError> {
-    let admitted = admit(call, acquisition, Some(until), front).await?;
-    if admitted.is_err() && call.engine.admission().outage(&acquisition.request.keys, call.lane).is_none() {
-        return Ok(None);
+    /// Repeats a failed attempt with the same token. With a new one, the call might wait for the lock that its own late request has set.
+    async fn repeat_until_answered(&mut self, mut failure: Refused) -> Result<Option<Lease>, NoLock> {
+        // The timeout may have been this process's own stall, so there is one more attempt in any case.
+        let until = self.deadline_for_an_answer();
+        let mut pause = Duration::ZERO;
+        while !failure.is_permanent() && Time::now() < until {
+            self.call.begin_to_wait(self.request())?;
+            self.share(&failure);
+            failure.report(self.acquisition, false);
+            let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
+            self.call.engine.pause(jittered.min(until.saturating_since(Time::now()))).await?;
+            pause = (2 * pause).clamp(AGAIN, LONGEST_PAUSE);
+            match self.attempt(until, WILL_QUEUE).await? {
+                Attempt::Granted(lease) => return Ok(Some(lease)),
+                Attempt::Refused(refused @ (Refused::Failed(_) | Refused::Done(_))) => failure = refused,
+                Attempt::Refused(refused) => return Ok(self.must_wait(&refused)),
+                Attempt::OutOfTime => return Err(failure.into_no_lock(self.request(), self.started)),
+            }
+        }
+        Err(self.give_up(failure))
     }
-    front.inspect(|queue| queue.expect_within(LONGEST_REQUEST));
-    call.engine.until_or_closed(until, Box::pin(claim.ask(admitted, next_try))).await
+
+    /// The refusal isn't reported yet, because the store says the same when the call waits there.
+    fn must_wait(&mut self, refused: &Refused) -> Option<Lease> {
+        self.claim.undo();
+        self.share(refused);
+        None
+    }
+
+    /// Asks a store without a queue again and again.
+    pub(super) async fn poll_store(&mut self, queue: &LocalQueue) -> Result<Lease, NoLock> {
+        let request = self.request();
+        let mut pauses = request.terms.backoff.pauses();
+        if queue.was_ours() || request.context.attempts() > 0 {
+            // Callers of other processes get a chance to ask.
+            self.call.engine.pause(pauses.jitter()).await?;
+        }
+        // The call may have asked before, and what that has left is released meanwhile.
+        self.claim.replace(Acquisition::new(request.clone()));
+        loop {
+            let asked = Time::now();
+            self.call.lane = Lane::Waiter;
+            let refused = match self.attempt(self.deadline, None).await? {
+                Attempt::Granted(lease) => return Ok(lease),
+                Attempt::Refused(refused) => refused,
+                Attempt::OutOfTime => self.last_refusal(queue),
+            };
+            let now = Time::now();
+            self.share(&refused);
+            if now >= self.deadline || refused.is_permanent() {
+                return Err(self.give_up(refused));
+            }
+            refused.report(self.acquisition, false);
+            let pause = pauses.next(refused.remaining()).min(LONGEST_PAUSE + pauses.jitter()) + spread(&refused, asked);
+            queue.expect_within(pause + LONGEST_SILENCE);
+            self.call.engine.pause(pause.min(self.deadline.saturating_since(now))).await?;
+        }
+    }
 }
 
 /// A random part of the time that a refusal took. Callers that split the votes of several servers would otherwise do so again, and the

@@ -1,14 +1,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admit::Admitted;
 use super::engine::Engine;
 use crate::LockError;
+use crate::admission::Permit;
 use crate::clock::Time;
 use crate::lease::{Lease, deadline};
-use crate::queue::LocalQueue;
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Grant, Refusal, StoreError};
+use crate::store::{Acquired, Grant, Refusal, StoreError, WILL_QUEUE};
+
+/// Without a permit, an attempt fails, and nothing is sent. The box keeps the futures small.
+pub(super) type Admitted = Result<Permit, Box<StoreError>>;
 
 /// The locks that a call asks for. If this is dropped, the watchdog releases what a request may have left in the store.
 pub(super) struct Claim {
@@ -58,15 +60,6 @@ impl Claim {
     pub(super) fn ask(
         &mut self,
         admitted: Admitted,
-        next_try: Option<Duration>,
-    ) -> impl Future<Output = Result<Lease, Refused>> {
-        self.ask_within(admitted, self.acquisition.request.terms.command_timeout, next_try)
-    }
-
-    /// The same, if less time is left for an answer.
-    pub(super) fn ask_within(
-        &mut self,
-        admitted: Admitted,
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> impl Future<Output = Result<Lease, Refused>> {
@@ -83,7 +76,7 @@ impl Claim {
             }
             match (self.ask_once(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
-                (Err(Refused::Held(_)), Some(last)) if next_try != Some(Duration::ZERO) => {
+                (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
                     Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
                     self.ask_once(timeout, next_try).await
                 }
@@ -113,9 +106,7 @@ impl Claim {
         };
         self.is_unsettled = was_unsettled || is_unsettled;
         if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
-            let anew = Acquisition::new(self.acquisition.request.clone());
-            self.engine.watchdog.release(std::mem::replace(&mut self.acquisition, anew));
-            self.is_unsettled = false;
+            self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
         Err(refused)
     }
@@ -125,13 +116,24 @@ impl Claim {
         self.is_unsettled = false;
         Ok(lease)
     }
+
+    /// Has the watchdog release what a request may have left. The token must not be used again.
+    pub(super) fn undo(&mut self) {
+        if std::mem::take(&mut self.is_unsettled) {
+            self.engine.watchdog.release(self.acquisition.clone());
+        }
+    }
+
+    /// Goes on with other tokens.
+    pub(super) fn replace(&mut self, acquisition: Acquisition) {
+        self.undo();
+        self.acquisition = acquisition;
+    }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if self.is_unsettled {
-            self.engine.watchdog.release(self.acquisition.clone());
-        }
+        self.undo();
     }
 }
 
@@ -173,21 +175,6 @@ impl Refused {
 
     pub(super) fn remaining(&self) -> Option<Duration> {
         if let Refused::Held(refusal) = self { Some(refusal.remaining) } else { None }
-    }
-
-    /// Reports the last refusal of a call, and returns its error.
-    pub(super) fn give_up(self, acquisition: &Acquisition, started: Time) -> NoLock {
-        self.report(acquisition, true);
-        self.into_no_lock(&acquisition.request, started)
-    }
-
-    /// Tells the callers that wait behind this one.
-    pub(super) fn tell(&self, queue: &LocalQueue) {
-        match self {
-            Refused::Held(refusal) => queue.refused(refusal),
-            Refused::Failed(error) => queue.failed(error),
-            Refused::Late | Refused::Done(_) => {}
-        }
     }
 
     pub(super) fn report(&self, acquisition: &Acquisition, last: bool) {

@@ -18,11 +18,14 @@ use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request};
-use crate::store::{LONGEST_RESULT, Lock, Store};
+use crate::store::{LONGEST_RESULT, Lock, Store, StoreError};
 use crate::{LockError, LostReason};
 
 /// For how long a shutdown waits in each of its last two steps.
 const GRACE: Duration = Duration::from_secs(1);
+
+/// The pause after a failed request, where the caller goes on at once.
+pub(super) const AGAIN: Duration = Duration::from_millis(50);
 
 /// What the calls of a lock manager share.
 pub(crate) struct Engine {
@@ -123,7 +126,7 @@ impl Engine {
     }
 
     /// Counts a call, if the lock manager takes any.
-    pub(crate) fn enter(self: Arc<Self>) -> Result<Entered, LockError> {
+    pub(crate) fn enter(self: Arc<Self>) -> Result<ActiveCall, LockError> {
         self.watchdog.ensure_not_forked()?;
         // In this order: a shutdown that this misses counts this call.
         let entered = self.enter_again();
@@ -132,9 +135,9 @@ impl Engine {
     }
 
     /// Counts a call that goes on inside of another, also while the lock manager shuts down.
-    pub(crate) fn enter_again(self: Arc<Self>) -> Entered {
+    pub(crate) fn enter_again(self: Arc<Self>) -> ActiveCall {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        Entered { engine: self, lane: Lane::New, waiting: None }
+        ActiveCall { engine: self, lane: Lane::New, waiting: None }
     }
 
     /// Has a shutdown wait for the calling task, and grant it locks, until the result is dropped.
@@ -165,7 +168,21 @@ impl Engine {
         self.watchdog.timeout(time, self.closed())?.await.map_or(Ok(()), Err)
     }
 
-    /// Waits for `event`, until some time. Nothing if the time comes first.
+    /// Pauses before a holder repeats a failed request. During an outage, that is until the store is back, or `until` some time.
+    pub(super) async fn pause_after(
+        &self,
+        error: &StoreError,
+        request: &Request,
+        until: Time,
+    ) -> Result<(), LockError> {
+        self.admission().breaker.record(&request.keys, Some(error));
+        match self.admission().outage(&request.keys, Lane::Backlog) {
+            Some(outage) => self.until_or_closed(until, outage.ended(&request.terms, Lane::Backlog)).await.map(drop),
+            None => self.pause(AGAIN).await,
+        }
+    }
+
+    /// Waits for `event`, until some time. Returns `None` if the time comes first.
     ///
     /// # Errors
     ///
@@ -259,14 +276,14 @@ impl fmt::Debug for Engine {
 }
 
 /// A call that counts until this is dropped.
-pub(crate) struct Entered {
+pub(crate) struct ActiveCall {
     pub(crate) engine: Arc<Engine>,
     /// The lane of its next request.
     pub(super) lane: Lane,
     pub(super) waiting: Option<Counted>,
 }
 
-impl Entered {
+impl ActiveCall {
     /// Counts the call against `max_waiters`, until it has its lock.
     pub(super) fn begin_to_wait(&mut self, request: &Request) -> Result<(), LockError> {
         if self.waiting.is_none() {
@@ -280,7 +297,7 @@ impl Entered {
     }
 }
 
-impl Drop for Entered {
+impl Drop for ActiveCall {
     fn drop(&mut self) {
         self.engine.calls.fetch_sub(1, Ordering::SeqCst);
         if self.engine.is_closing() {

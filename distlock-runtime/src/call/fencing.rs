@@ -1,6 +1,5 @@
 //! The fencing token of a nested call, if no outer call has one for all of its keys.
 
-use super::attempts::AGAIN;
 use super::engine::Engine;
 use crate::clock::Time;
 use crate::lease::Lease;
@@ -46,7 +45,9 @@ impl HeldLock<'_> {
                     self.root.lose(LostReason::Gone, self.index);
                     return Err(self.root.lost_error(LostReason::Gone));
                 }
-                Err(error) if error.is_transient() && Time::now() < until => engine.pause(AGAIN).await?,
+                Err(error) if error.is_transient() && Time::now() < until => {
+                    engine.pause_after(&error, self.root.request(), until).await?;
+                }
                 Err(error) => return Err(self.error(attempts, error)),
             }
         }

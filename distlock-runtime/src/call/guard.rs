@@ -6,7 +6,7 @@ use std::{fmt, mem};
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
-use super::engine::{Engine, Entered};
+use super::engine::{ActiveCall, Engine};
 use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
@@ -36,7 +36,7 @@ use crate::{FencingToken, LockError, LostReason, Release};
 #[must_use = "the lock is released as soon as its guard is dropped"]
 pub struct LockGuard {
     lease: Lease,
-    call: Entered,
+    call: ActiveCall,
     /// Whether nothing is left to release.
     is_released: bool,
     /// Whether the lock was reported. One that a call has acquired on the way to several is not.
@@ -61,7 +61,7 @@ pub(super) enum NestedLock {
 }
 
 impl LockGuard {
-    pub(super) fn new(mut call: Entered, lease: Lease) -> LockGuard {
+    pub(super) fn new(mut call: ActiveCall, lease: Lease) -> LockGuard {
         call.waiting = None;
         LockGuard {
             lease,
@@ -93,7 +93,7 @@ impl LockGuard {
 
     /// A guard of a nested call. The outer calls keep their locks when it ends.
     pub(super) fn nested(
-        call: Entered,
+        call: ActiveCall,
         lease: Lease,
         nested_locks: Vec<NestedLock>,
         added: Option<LockGuard>,

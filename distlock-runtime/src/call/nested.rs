@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::sync::RwLock;
 
-use super::attempts::AGAIN;
 use super::claim::{NoLock, Refused};
 use super::engine::Engine;
 use super::guard::{LockGuard, NestedLock};
@@ -38,7 +37,7 @@ impl<'a> NestedCall<'a> {
             .collect();
         (!held.is_empty()).then(|| {
             let started = Time::now();
-            let until = started.saturating_add(request.terms.patience_with_others());
+            let until = started.saturating_add(request.terms.nested_wait_budget());
             let covering = frames::find(engine.number, |lease| request.keys.iter().all(|key| lease.has_key(key)));
             NestedCall { request, held, covering, locks: Vec::new(), started, until }
         })
@@ -157,7 +156,7 @@ async fn look_for_result(
         if !error.is_transient() || Time::now() >= until {
             return Err(Refused::Failed(error).into_no_lock(request, started));
         }
-        engine.pause(AGAIN).await?;
+        engine.pause_after(&error, request, until).await?;
     }
 }
 

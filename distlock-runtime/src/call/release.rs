@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
-use super::engine::{Engine, Entered};
+use super::engine::{ActiveCall, Engine};
 use crate::lease::{Lease, Outcome, Parked, release};
 use crate::store::StoreError;
 use crate::{LostReason, task};
@@ -48,7 +48,7 @@ pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, Sto
 ///
 /// The first poll sends the request, and not the task. So the next request of this runtime comes after it.
 pub(super) async fn release_in_background(
-    call: Entered,
+    call: ActiveCall,
     lease: Lease,
     parked: Parked,
     timeout: Duration,
@@ -65,7 +65,7 @@ pub(super) async fn release_in_background(
 }
 
 /// If this is dropped, fails or gets no further for a second, the watchdog releases the locks.
-async fn finish(call: Entered, lease: Lease, parked: Parked, timeout: Duration) -> Result<(), NotReleased> {
+async fn finish(call: ActiveCall, lease: Lease, parked: Parked, timeout: Duration) -> Result<(), NotReleased> {
     let answer = release(&*call.engine.store, lease.acquisition(), timeout).await;
     if answer.is_ok() && parked.take().is_none() {
         // The watchdog was faster. Then this answer says nothing about the lock.

@@ -1,75 +1,84 @@
 //! Calls that wait for several locks.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempts::{AGAIN, SHORTEST_WAIT, attempt, try_first};
-use super::claim::{Claim, NoLock, Refused};
-use super::engine::Entered;
+use futures_util::future::select;
+
+use super::acquiring::{Acquiring, Attempt};
+use super::claim::{NoLock, Refused};
+use super::engine::AGAIN;
 use super::guard::LockGuard;
-use super::wait::wait_for_one;
+use super::result_poll::poll_for_result;
 use crate::admission::Lane;
 use crate::clock::Time;
 use crate::lease::Lease;
-use crate::request::{Acquisition, Request};
+use crate::request::Acquisition;
 
-/// Waits for several locks: for one after the other, in the order that is the same for everybody. So no two callers wait for each other.
-pub(super) async fn wait_for_all(
-    mut call: Entered,
-    acquisition: &Acquisition,
-    wait: Duration,
-) -> Result<LockGuard, NoLock> {
-    let (engine, request, started) = (call.engine.clone(), &acquisition.request, Time::now());
-    let until = started.saturating_add(request.terms.patience(wait));
-    if let Ok(lease) = try_first(&mut call, acquisition, None, (started, until)).await? {
-        return Ok(LockGuard::new(call, lease));
-    }
-    // Each part counts as a waiter by itself.
-    (call.lane, call.waiting) = (Lane::Waiter, None);
-    loop {
-        let mut parts = Vec::with_capacity(request.keys.len());
-        for key in request.keys.iter() {
-            // If no time is left, a lock that is free is still acquired.
-            let left = until.saturating_since(Time::now()).max(Duration::from_millis(1));
-            let part = Acquisition::new(Arc::new(request.for_key(key)));
-            let part = Box::pin(wait_for_one(engine.clone().enter()?, &part, left)).await?.not_passed_on();
-            // If nobody polls this call any more, its locks are free a ttl later.
-            engine.watchdog.renew_until(part.lease(), until);
-            parts.push(part);
+impl Acquiring<'_> {
+    /// Waits for several locks. Meanwhile, an idempotent call polls for its result.
+    pub(super) async fn wait_for_several(&mut self) -> Result<Lease, NoLock> {
+        let engine = self.call.engine.clone();
+        let request = self.request();
+        let waiting = pin!(self.wait_for_each());
+        if request.result_key().is_none() {
+            return waiting.await;
         }
-        if let Some(lease) = acquire_together(&mut call, request, &parts, (started, until)).await? {
-            parts.into_iter().for_each(LockGuard::merge);
-            return Ok(LockGuard::new(call, lease));
-        }
+        // Both go on at the same time. If the store is slow to answer one of them, the other doesn't wait for that.
+        select(waiting, pin!(async { Err(poll_for_result(&engine, request).await) })).await.factor_first().0
     }
-}
 
-/// Asks once more for locks that are held, for all of them at once. So they get one lease, which counts from now, and one fencing token.
-///
-/// Nothing if somebody else has got one of them meanwhile. That happens if a server fails just now.
-async fn acquire_together(
-    call: &mut Entered,
-    request: &Arc<Request>,
-    parts: &[LockGuard],
-    (started, until): (Time, Time),
-) -> Result<Option<Lease>, NoLock> {
-    let acquisition = Acquisition::of_parts(request.clone(), parts.iter().map(|part| part.lease().acquisition()));
-    let mut claim = Claim::new(call.engine.clone(), acquisition.clone());
-    loop {
-        let bound = until.max(Time::now().saturating_add(SHORTEST_WAIT));
-        let refused = match attempt(call, &acquisition, &mut claim, None, bound, None).await? {
-            Some(Ok(lease)) => return Ok(Some(lease)),
-            Some(Err(refused)) => refused,
-            None => Refused::out_of_time(),
-        };
-        let last = refused.is_permanent() || Time::now() >= until;
-        refused.report(&acquisition, last);
-        if last {
-            return Err(refused.into_no_lock(request, started));
+    /// Waits for one lock after the other, in the order that is the same for everybody. So no two callers wait for each other.
+    async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
+        if let Some(lease) = self.try_first().await? {
+            return Ok(lease);
         }
-        if let Refused::Held(_) = refused {
-            return Ok(None);
+        let request = self.request();
+        // Each part counts as a waiter by itself.
+        self.call.lane = Lane::Waiter;
+        self.call.waiting = None;
+        loop {
+            let mut parts = Vec::with_capacity(request.keys.len());
+            for key in request.keys.iter() {
+                // If no time is left, a lock that is free is still acquired.
+                let left = self.deadline.saturating_since(Time::now()).max(Duration::from_millis(1));
+                let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
+                let mut part = Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
+                let part = Box::pin(part.wait_for_one()).await?.into_guard(part).not_passed_on();
+                // If nobody polls this call any more, its locks are free a ttl later.
+                self.call.engine.watchdog.renew_until(part.lease(), self.deadline);
+                parts.push(part);
+            }
+            let together = self.acquire_together(&parts).await;
+            self.claim.undo();
+            if let Some(lease) = together? {
+                parts.into_iter().for_each(LockGuard::merge);
+                return Ok(lease);
+            }
         }
-        call.engine.pause(AGAIN).await?;
+    }
+
+    /// Asks once more for locks that are held, for all of them at once. So they get one lease, which counts from now, and one fencing token.
+    ///
+    /// Returns `None` if somebody else has got one of them meanwhile. That happens if a server fails just now.
+    async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Option<Lease>, NoLock> {
+        let all = Acquisition::of_parts(self.request().clone(), parts.iter().map(|part| part.lease().acquisition()));
+        self.claim.replace(all);
+        loop {
+            let refused = match self.attempt(self.deadline_for_an_answer(), None).await? {
+                Attempt::Granted(lease) => return Ok(Some(lease)),
+                Attempt::Refused(refused) => refused,
+                Attempt::OutOfTime => Refused::out_of_time(),
+            };
+            if refused.is_permanent() || Time::now() >= self.deadline {
+                return Err(self.give_up(refused));
+            }
+            refused.report(self.acquisition, false);
+            if let Refused::Held(_) = refused {
+                return Ok(None);
+            }
+            self.call.engine.pause(AGAIN).await?;
+        }
     }
 }

@@ -183,7 +183,7 @@ impl<S: Store> StoreBackend<S> {
         let report = |event: WaitEvent<'_>| match event {
             WaitEvent::Asking => {}
             WaitEvent::Refused(refusal) => drop(sender.try_send(Ok(Err(refusal.clone())))),
-            WaitEvent::Failed(error) => drop(sender.try_send(Err(error.copy()))),
+            WaitEvent::Failed(error) => drop(sender.try_send(Err(error.clone()))),
         };
         let Some(mut waiting) = self.store.wait(lock, &report) else { return self.ask(&[lock]).await };
         poll_fn(|context| match waiting.as_mut().poll(context) {

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::StoreBackend;
-use crate::test_util::TestStore;
+use crate::test_util::store::TestStore;
 
 #[doc(hidden)]
 #[deprecated(note = "use `TestStore`")]

@@ -24,6 +24,8 @@ pub(crate) struct CallContext {
     attempts: AtomicU32,
     /// Whether the store has failed since its last answer. A lock warns once.
     failing: AtomicBool,
+    /// Whether only its fingerprint keeps the call from a saved result. That is the end user's mistake, and not the program's.
+    other_fingerprint: AtomicBool,
 }
 
 /// Where the log shows keys. They are made of arguments, which may be personal data.
@@ -91,6 +93,7 @@ impl CallContext {
             asked,
             attempts: AtomicU32::new(0),
             failing: AtomicBool::new(false),
+            other_fingerprint: AtomicBool::new(false),
         }
     }
 
@@ -110,6 +113,15 @@ impl CallContext {
 
     pub(crate) fn count_attempt(&self) {
         self.attempts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn note_other_fingerprint(&self) {
+        self.other_fingerprint.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_other_fingerprint(&self) -> bool {
+        self.other_fingerprint.load(Ordering::Relaxed)
     }
 
     pub(super) fn answered(&self) {

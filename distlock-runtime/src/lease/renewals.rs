@@ -88,7 +88,7 @@ impl Renewals {
         if let Either::Right(_) = select(renewing, overtaken).await {
             let error = StoreError::unanswered("the store has answered a later request, but not the renewal");
             for renewal in self.unanswered() {
-                self.answered(renewal, 0, Err(error.copy()));
+                self.answered(renewal, 0, Err(error.clone()));
             }
         }
     }

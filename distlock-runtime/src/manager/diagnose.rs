@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 
 use crate::clock::Time;
-use crate::store::{Acquired, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
+use crate::store::{Acquired, Cause, Finding, Lock, LockMode, Save, Severity, Store, StoreError};
 use crate::token::Token;
 use crate::{FencingToken, LockManager, task};
 
@@ -77,6 +77,7 @@ async fn features(store: &dyn Store, lock: Lock<'_>) -> Vec<Finding> {
     failures.extend(cycle(store, revoked, inspect).await.err().map(|error| ("`status` and `revoke`", error)));
     failures.extend(store.list(lock.key, lock.timeout).try_next().await.err().map(|error| ("lists", error)));
     failures.extend(wait(store, Lock { waits: true, ..queue }).await.err().map(|error| ("queues", error)));
+    failures.retain(|(_, error)| !error.is(Cause::NotImplemented));
     if failures.is_empty() {
         findings.push(Finding::ok("permissions", "locks and all their features work"));
     }

@@ -91,15 +91,15 @@ impl Terms {
     }
 
     /// For how long to wait for another call of the same task, which is as long as for anybody else.
-    pub(crate) fn patience_with_others(&self) -> Duration {
+    pub(crate) fn nested_wait_budget(&self) -> Duration {
         match self.wait {
-            Some(wait) => self.patience(wait),
-            None => Terms { wait_retry: Some(self.retry), ..*self }.patience(Duration::MAX),
+            Some(wait) => self.wait_budget(wait),
+            None => Terms { wait_retry: Some(self.retry), ..*self }.wait_budget(Duration::MAX),
         }
     }
 
     /// How long to wait in the queue: at most for `wait`, and no longer than the attempts of `retry` would take.
-    pub(crate) fn patience(&self, wait: Duration) -> Duration {
+    pub(crate) fn wait_budget(&self, wait: Duration) -> Duration {
         let Some(retry) = self.wait_retry else { return wait };
         let mut pauses = self.backoff.pauses();
         // By then the pauses have long reached their longest.

@@ -261,7 +261,7 @@ impl Store for Link {
                 Err(_) if self.flaw == Some(Flaw::IgnoresFailedRenewals) => {
                     (0..locks.len()).for_each(|index| answer(index, Ok(Renewed::Extended)));
                 }
-                Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.copy()))),
+                Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.clone()))),
             }
         })
     }
@@ -293,7 +293,7 @@ impl Store for Link {
                 Ok(answers) => {
                     answers.into_iter().enumerate().for_each(|(index, released)| answer(index, Ok(released)));
                 }
-                Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.copy()))),
+                Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.clone()))),
             }
         })
     }

@@ -1,5 +1,6 @@
 use std::error::Error;
 use std::fmt;
+use std::sync::Arc;
 
 use crate::text::OneLine;
 
@@ -16,12 +17,13 @@ use crate::text::OneLine;
 /// | [`permanent`](Self::permanent) | no | no |
 /// | [`foreign`](Self::foreign) | no | no |
 /// | [`revoked`](Self::revoked) | no | no, it stops the holder |
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StoreError {
     kind: Kind,
+    cause: Option<Cause>,
     text: String,
     index: usize,
-    source: Option<Box<dyn Error + Send + Sync>>,
+    source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,17 @@ enum Kind {
     Permanent,
     Foreign,
     Revoked,
+}
+
+/// The causes on which some code acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(dead_code, reason = "most belong to one store")]
+pub(crate) enum Cause {
+    ConnectionLimit,
+    LockTimeout,
+    LeaseNotFound,
+    Compacted,
+    NotImplemented,
 }
 
 impl StoreError {
@@ -80,7 +93,7 @@ impl StoreError {
     /// Adds the error of another library as the [`source`](Error::source).
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> StoreError {
-        self.source = Some(source.into());
+        self.source = Some(source.into().into());
         self
     }
 
@@ -98,12 +111,27 @@ impl StoreError {
 
     /// A server may have written part of the text, so it is made safe for a log here, once for all who show it.
     fn new(kind: Kind, text: impl Into<String>) -> StoreError {
-        StoreError { kind, text: OneLine(&text.into()).to_string(), index: 0, source: None }
+        StoreError { kind, cause: None, text: OneLine(&text.into()).to_string(), index: 0, source: None }
     }
 
-    /// The same error once more, for another lock that was asked for together with the first.
-    pub(crate) fn copy(&self) -> StoreError {
-        StoreError::new(self.kind, self.text.clone()).at(self.index)
+    pub(crate) fn because(self, cause: impl Into<Option<Cause>>) -> StoreError {
+        StoreError { cause: cause.into(), ..self }
+    }
+
+    pub(crate) fn is(&self, cause: Cause) -> bool {
+        self.cause == Some(cause)
+    }
+
+    /// One error for the attempts at several servers. It is permanent if one of them is.
+    #[cfg_attr(not(feature = "postgres"), allow(dead_code))]
+    pub(crate) fn of_all(mut errors: Vec<StoreError>) -> StoreError {
+        errors.dedup_by(|one, other| one.text == other.text);
+        if let [only] = &errors[..] {
+            return only.clone();
+        }
+        let kind = if errors.iter().all(StoreError::is_transient) { Kind::Transient } else { Kind::Permanent };
+        let texts: Vec<_> = errors.iter().map(|error| error.text.as_str()).collect();
+        StoreError::new(kind, texts.join("; ")).because(errors.iter().find_map(|error| error.cause))
     }
 
     /// Returns `true` if the request may have been carried out.

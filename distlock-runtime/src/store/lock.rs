@@ -48,6 +48,9 @@ pub struct Lock<'a> {
     pub(crate) is_of_job: bool,
 }
 
+/// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
+pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
+
 /// The result of a call, to be saved under the key of its lock.
 #[derive(Clone, Copy, Debug)]
 pub struct Save<'a> {

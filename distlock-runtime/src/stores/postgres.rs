@@ -14,6 +14,7 @@ mod group_commit;
 mod renewals;
 mod pools;
 mod pool;
+mod renewal_queue;
 mod batch;
 mod connect;
 mod connection;

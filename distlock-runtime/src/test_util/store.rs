@@ -120,7 +120,7 @@ impl TestStore {
             }
             Err(error) => error,
         };
-        (0..locks.len()).for_each(|index| answer(index, Err(error.copy())));
+        (0..locks.len()).for_each(|index| answer(index, Err(error.clone())));
     }
 }
 

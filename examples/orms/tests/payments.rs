@@ -7,7 +7,7 @@ use distlock::{LockError, LockManager};
 use distlock_orms::{Error, with_diesel, with_sea_orm, with_sqlx};
 use harness::postgres::Database;
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 #[tokio::test]
 async fn diesel() {

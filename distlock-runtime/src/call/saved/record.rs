@@ -11,7 +11,6 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::function::is_same_function;
 use super::round_trip::parse;
 use crate::LockError;
-use crate::error::OTHER_FINGERPRINT;
 use crate::key::Key;
 use crate::lease::{Lease, TOMBSTONE};
 use crate::request::Request;
@@ -106,7 +105,8 @@ impl Record<'_> {
         } else if self.get::<Vec<String>>("keys")?.unwrap_or_default() != keys(request) {
             Some("it has other further keys".into())
         } else if !self.has_fingerprint_of(request, format)? {
-            Some(OTHER_FINGERPRINT.into())
+            request.context.note_other_fingerprint();
+            Some("it has another fingerprint".into())
         } else {
             None
         })

@@ -72,7 +72,7 @@ impl<C> Link<C> {
         let mut attempt = self.join(begin);
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
-            Ok(Some(Err(error))) => Err(error.copy()),
+            Ok(Some(Err(error))) => Err(error.clone()),
             _ => Err(StoreError::transient("the store's thread has ended, or could not be started")),
         }
     }

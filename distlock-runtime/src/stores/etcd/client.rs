@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 use crate::stores::coordination::http2::{self, Http2, UNPROCESSED, read_into};
 use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
@@ -192,9 +192,8 @@ const NO_LEASE: &str = "requested lease not found";
 /// Refusals that pass. Their codes differ between versions.
 const TRANSIENT: [&str; 4] = ["too many requests", "auth store is old", "not supported for learner", NO_LEASE];
 
-/// etcd has no code of its own for this.
 pub(super) fn lacks_lease(error: &StoreError) -> bool {
-    error.to_string().contains(NO_LEASE)
+    error.is(Cause::LeaseNotFound)
 }
 
 impl Failure {
@@ -218,13 +217,16 @@ impl Failure {
             ("user name is empty", "write a user and a password into the URL"),
             ("too many operations", "distlock needs the default of `--max-txn-ops`, 128"),
         ];
-        match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
+        // etcd has no codes of its own for these.
+        let causes = [(NO_LEASE, Cause::LeaseNotFound), ("has been compacted", Cause::Compacted)];
+        let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
             _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),
             // Canceled, unknown, deadline exceeded, internal, unavailable.
             (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
             _ => StoreError::permanent(text),
-        }
+        };
+        error.because(causes.into_iter().find(|(sign, _)| message.contains(sign)).map(|(_, cause)| cause))
     }
 
     /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows only then.

@@ -109,7 +109,7 @@ impl Grant {
     pub(super) async fn lease(mut self) -> Reply<Lease> {
         match self.0.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(lease))) => Ok(*lease),
-            Ok(Some(Err(error))) => Err(error.copy().nothing_done()),
+            Ok(Some(Err(error))) => Err(error.clone().nothing_done()),
             _ => Err(StoreError::transient("the store's thread has ended")),
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::client::{Client, TXN};
 use super::layout::Layout;
 use super::messages::{Alarms, Empty, LeaseRequest, Members, Range, Status, TimeToLive, Txn, TxnAnswer};
-use crate::store::{Finding, SavedResult};
+use crate::store::{Cause, Finding, SavedResult};
 use crate::stores::coordination::{Listed, Reply};
 
 /// How many nodes one request lists.
@@ -72,9 +72,7 @@ async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<F
     }
     let first = Txn::of(vec![Range { revision: 1, ..layout.base() }.get()]);
     Ok(match client.call::<TxnAnswer>(TXN, &first, time).await.map(|answer| answer.revision()) {
-        Err(error) if error.to_string().contains("has been compacted") => {
-            Finding::ok("compaction", "the history is compacted")
-        }
+        Err(error) if error.is(Cause::Compacted) => Finding::ok("compaction", "the history is compacted"),
         Err(error) => return Err(error),
         Ok(revision) if revision < LONG_HISTORY => {
             Finding::ok("compaction", format!("only {revision} revisions so far"))

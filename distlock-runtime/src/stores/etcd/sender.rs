@@ -123,7 +123,7 @@ impl Sender {
             Err(error) if (!error.is_transient() || lacks_lease(&error)) && batch.len() > 1 => {
                 join_all(batch.into_iter().map(|request| Box::pin(self.send_alone(request)))).await;
             }
-            Err(error) => batch.into_iter().for_each(|request| drop(request.answer.send(Err(error.copy())))),
+            Err(error) => batch.into_iter().for_each(|request| drop(request.answer.send(Err(error.clone())))),
             Ok(TxnAnswer { header, succeeded, answers }) => {
                 let mut answers = answers.into_iter();
                 for request in batch {

@@ -106,7 +106,7 @@ impl Batch {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {
             // The caller may have gone.
-            let _ = member.caller.send(rows.as_mut().map(Iterator::next).map_err(|error| error.copy()));
+            let _ = member.caller.send(rows.as_mut().map(Iterator::next).map_err(|error| error.clone()));
         }
     }
 }

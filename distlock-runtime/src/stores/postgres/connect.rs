@@ -117,15 +117,9 @@ async fn in_turn<I, T, F: Future<Output = Result<T, StoreError>>>(
             Err(error) => errors.push(error),
         }
     }
-    if errors.len() < 2 {
-        return Err(errors.pop().unwrap_or_else(|| StoreError::transient("the name of the host has no address")));
-    }
-    let mut texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    texts.dedup();
-    let text = texts.join("; ");
-    Err(if errors.iter().all(StoreError::is_transient) {
-        StoreError::transient(text)
+    Err(if errors.is_empty() {
+        StoreError::transient("the name of the host has no address")
     } else {
-        StoreError::permanent(text)
+        StoreError::of_all(errors)
     })
 }

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, SqlState};
 
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 use crate::stores::certificates;
 
 /// Explains the error of a request that was sent.
@@ -37,17 +37,12 @@ pub(super) fn explain_connect(error: Error, address: &str) -> StoreError {
 const LOWER_POOL_SIZE: &str =
     "lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections";
 
-/// Goes by the text, because the errors of several hosts are joined.
 pub(super) fn is_connection_limit(error: &StoreError) -> bool {
-    error.to_string().contains(LOWER_POOL_SIZE)
+    error.is(Cause::ConnectionLimit)
 }
 
-const BLOCKED: &str = "another transaction has locked a row or a table of distlock";
-
-/// The copy of an error, which each member of a batch gets, has only the text.
 pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
-    db_error(error)
-        .map_or_else(|| error.to_string().contains(BLOCKED), |error| *error.code() == SqlState::LOCK_NOT_AVAILABLE)
+    error.is(Cause::LockTimeout)
 }
 
 /// What the server itself has said.
@@ -77,12 +72,15 @@ fn answered(answer: &DbError, address: &str) -> StoreError {
         &SqlState::READ_ONLY_SQL_TRANSACTION => {
             StoreError::transient(format!("{address} takes no writes, as a standby does: {message}"))
         }
-        &SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!("{text}; {BLOCKED}")),
+        &SqlState::LOCK_NOT_AVAILABLE => {
+            StoreError::transient(format!("{text}; another transaction has locked a row or a table of distlock"))
+                .because(Cause::LockTimeout)
+        }
         &SqlState::CHARACTER_NOT_IN_REPERTOIRE => StoreError::permanent(format!(
             "{address} can't keep this text, which has a character with the number 0: {message}"
         )),
         _ if code == &SqlState::TOO_MANY_CONNECTIONS || message.contains("no more connections allowed") => {
-            StoreError::transient(format!("{text}; {LOWER_POOL_SIZE}"))
+            StoreError::transient(format!("{text}; {LOWER_POOL_SIZE}")).because(Cause::ConnectionLimit)
         }
         // The server ends our connection. It may have done so after the request.
         &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),

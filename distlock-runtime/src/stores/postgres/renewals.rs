@@ -1,7 +1,7 @@
 //! Renewals that wait for a connection share one statement. On a slow server, more would come due than the connections can serve.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -13,26 +13,9 @@ use super::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
 use super::pool::Pooled;
 use super::pools::{Pools, Purpose};
 use super::queries::Query;
-use crate::gauge::Gauge;
+use super::renewal_queue::{Places, Renewal, Renewals};
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
-
-/// The places of the renewed locks, counted from 1, and the negative places of the revoked ones.
-type Places = Result<HashSet<i64>, StoreError>;
-
-#[derive(Default)]
-pub(super) struct Renewals {
-    waiting: Mutex<Vec<(Renewal, oneshot::Sender<Places>)>>,
-    in_flight: Gauge,
-}
-
-#[derive(Clone, Default)]
-pub(super) struct Renewal {
-    pub(super) keys: Vec<String>,
-    pub(super) tokens: Vec<String>,
-    pub(super) ttls: Vec<i64>,
-    pub(super) has_shared_locks: bool,
-}
 
 impl Pools {
     /// Whoever gets a connection first sends all renewals that wait.
@@ -77,7 +60,7 @@ impl Renewals {
             let own = places.by_ref().take(count).zip(1..).flat_map(|(place, own)| [(place, own), (-place, -own)]);
             let own =
                 renewed.as_ref().map(|all| own.filter_map(|(place, own)| all.get(&place).and(Some(own))).collect());
-            drop(answer.send(own.map_err(StoreError::copy)));
+            drop(answer.send(own.map_err(StoreError::clone)));
         }
     }
 

@@ -26,7 +26,7 @@ use super::target::Target;
 use super::{cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
-    Released, Renewed, Shard, Store, StoreError, Unsupported, paged,
+    Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
 };
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::notes::Notes;
@@ -112,7 +112,7 @@ impl PostgresStore {
                 return Ok(Reply::Granted(Grant { fencing_token: fencing_token(fence, lock), contended: false }));
             }
             // A late request of this call may have had the row just now.
-            if lock.next_try == Some(Duration::ZERO) && !self.are_in_doubt(locks) {
+            if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
                 let refusal = Refusal::by("another caller", Duration::ZERO);
                 return Ok(Reply::Refused { refusal, ahead: None });
             }

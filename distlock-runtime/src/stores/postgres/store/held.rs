@@ -14,7 +14,7 @@ use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
-use crate::stores::postgres::renewals::Renewal;
+use crate::stores::postgres::renewal_queue::Renewal;
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -52,7 +52,7 @@ impl PostgresStore {
                 }
                 for (index, _) in locks.extract_if(.., |_| places.next().is_some_and(|place| blocked.contains(&place)))
                 {
-                    answer(index, Err(error.copy()));
+                    answer(index, Err(error.clone()));
                 }
                 renewed = self.pools.renew_alone(&self.queries.renew, &renewal(&locks), time).await;
             }
@@ -63,7 +63,7 @@ impl PostgresStore {
                 Ok(renewed) if renewed.contains(&place) => Ok(Renewed::Extended),
                 Ok(renewed) if renewed.contains(&-place) => Err(StoreError::revoked()),
                 Ok(_) => Ok(Renewed::Lost),
-                Err(error) => Err(error.copy()),
+                Err(error) => Err(error.clone()),
             };
             answer(index, renewed);
         }
@@ -84,7 +84,7 @@ impl PostgresStore {
         let time = locks.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
         let released = within(time, self.release_all(locks, &in_doubt, time)).await;
         for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
-            let released = released.as_ref().map_err(StoreError::copy);
+            let released = released.as_ref().map_err(StoreError::clone);
             if released.is_ok() && was_in_doubt {
                 self.in_doubt.change(lock, |note| *note = None);
             }

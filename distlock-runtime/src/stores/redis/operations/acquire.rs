@@ -9,7 +9,7 @@ use redis::Value as Answer;
 use super::eval::too_few;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Boxed, Grant, Lock, Refusal, StoreError};
+use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
@@ -45,7 +45,7 @@ impl Connection {
         let set = Command::new("SET").name(&name, "").value(lock).arg("NX").arg("PX").number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
             Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
-            Ok(Answer::Nil) if lock.next_try == Some(Duration::ZERO) => {
+            Ok(Answer::Nil) if lock.next_try == WILL_QUEUE => {
                 Ok(Reply::Refused { refusal: Refusal::by("another caller", Duration::ZERO), ahead: None })
             }
             // The future is in a box, so that only a refused request has to make room for it.

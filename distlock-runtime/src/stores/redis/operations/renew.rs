@@ -63,5 +63,5 @@ impl Connection {
 }
 
 fn all(locks: &[Lock<'_>], error: &StoreError) -> Answers {
-    locks.iter().map(|_| Err(error.copy())).collect()
+    locks.iter().map(|_| Err(error.clone())).collect()
 }

@@ -12,7 +12,6 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crc::{CRC_16_XMODEM, Crc};
 use futures_util::TryFutureExt;
 use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
@@ -21,13 +20,11 @@ use tokio::time::{Instant, timeout_at};
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
 use self::topology::{GRACE, Topology};
-use self::view::SLOTS;
 use super::list::{about, list};
-use super::part::Part;
+use super::part::{Part, slot};
 use super::server::Server;
 use super::store::Servers;
 use crate::FencingToken;
-use crate::key::encode_hash_tag;
 use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
 use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
@@ -45,12 +42,6 @@ impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.topology.describe())
     }
-}
-
-/// The slot of a lock and of its helper keys. The text between the braces of their names decides on it, and that is the lock's key.
-pub(super) fn slot(key: &str) -> u16 {
-    const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
-    CRC.checksum(encode_hash_tag(key).as_bytes()) % SLOTS
 }
 
 impl Cluster {

@@ -1,16 +1,25 @@
 //! Lists the locks of one server after the other.
 
-use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::server::Server;
 use crate::store::{Lock, LockStatus, Pages, StoreError, paged};
 
 /// How many scripts are in flight. A renewal on the same server waits for no more than these.
 const PIPELINE: usize = 64;
+
+/// A server whose keys can be listed.
+pub(super) trait Scan {
+    /// Returns the next cursor, which is 0 at the end, and some keys.
+    fn scan_keys(
+        &self,
+        prefix: &str,
+        cursor: u64,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<(u64, Vec<String>), StoreError>> + Send;
+}
 
 struct Cursor<S> {
     /// The last one is being scanned.
@@ -23,7 +32,7 @@ struct Cursor<S> {
 }
 
 /// Scans all servers, of which `spare` may fail, and asks for the `status` of each key.
-pub(super) fn list<'a, S: Borrow<Server> + Send + Sync + 'a, F>(
+pub(super) fn list<'a, S: Scan + Send + Sync + 'a, F>(
     servers: Vec<S>,
     spare: usize,
     prefix: &'a str,
@@ -41,11 +50,11 @@ where
     })
 }
 
-impl<S: Borrow<Server>> Cursor<S> {
+impl<S: Scan> Cursor<S> {
     async fn next_keys(&mut self, prefix: &str, timeout: Duration) -> Result<Vec<String>, StoreError> {
-        let Some(server) = self.servers.last().map(Borrow::borrow) else { return Ok(Vec::new()) };
+        let Some(server) = self.servers.last() else { return Ok(Vec::new()) };
         let mut keys;
-        (self.scan, keys) = match server.scan(prefix, self.scan, timeout).await {
+        (self.scan, keys) = match server.scan_keys(prefix, self.scan, timeout).await {
             Ok(found) => found,
             Err(error) => {
                 self.spare = self.spare.checked_sub(1).ok_or(error)?;

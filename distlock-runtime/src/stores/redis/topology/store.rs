@@ -10,8 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all, join3};
 
-use super::cluster::slot;
-use super::part::Part;
+use super::part::{Part, slot};
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,

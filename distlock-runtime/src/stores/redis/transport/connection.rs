@@ -12,7 +12,7 @@ use super::link::Link;
 use super::sentinel::Primary;
 use crate::clock::Time;
 use crate::key::encode_hash_tag;
-use crate::store::{Lock, StoreError};
+use crate::store::{Lock, StoreError, WILL_QUEUE};
 use crate::stores::downloads::Downloads;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
@@ -214,7 +214,7 @@ pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
 /// How long a request for locks may take to connect first. If the caller waits afterwards, it connects then.
 pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
     match locks.first() {
-        Some(lock) if lock.next_try == Some(Duration::ZERO) => lock.timeout.min(connect_timeout),
+        Some(lock) if lock.next_try == WILL_QUEUE => lock.timeout.min(connect_timeout),
         _ => connect_timeout,
     }
 }

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use redis::Value;
 
 use crate::stores::redis::protocol::address::Address;
-
-/// How many slots a cluster has: <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
-pub(super) const SLOTS: u16 = 16_384;
+use crate::stores::redis::topology::part::SLOTS;
 
 /// What one node says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,21 +8,20 @@ use futures_util::future::join_all;
 use super::Server;
 use crate::store::{Finding, StoreError};
 use crate::stores::redis::operations::diagnose::Replication;
+use crate::stores::redis::topology::list::Scan;
 
-impl Server {
-    pub(crate) async fn scan(
-        &self,
-        prefix: &str,
-        cursor: u64,
-        timeout: Duration,
-    ) -> Result<(u64, Vec<String>), StoreError> {
-        let scan = async || self.connection(self.connect_timeout).await?.scan(prefix, cursor, timeout).await;
+impl<S: Borrow<Server> + Sync> Scan for S {
+    async fn scan_keys(&self, prefix: &str, cursor: u64, timeout: Duration) -> Result<(u64, Vec<String>), StoreError> {
+        let server: &Server = self.borrow();
+        let scan = async || server.connection(server.connect_timeout).await?.scan(prefix, cursor, timeout).await;
         match scan().await {
             Err(error) if error.is_interrupted() => scan().await,
             found => found,
         }
     }
+}
 
+impl Server {
     /// `is_one_of_a_quorum` says whether Redlock uses the server.
     pub(crate) async fn findings(&self, is_one_of_a_quorum: bool, timeout: Duration) -> Vec<Finding> {
         let replication = match &self.replicas {
