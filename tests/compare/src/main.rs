@@ -30,7 +30,8 @@ use self::report::Section;
 /// What ends a run, or the part of a contender.
 type Failure = Box<dyn std::error::Error>;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/comparison.md");
+/// Where the reports go. Their tables are copied to `docs/benchmarks.md`, and the chart to `docs/`.
+const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/benchmarks");
 
 /// What holds for all tables.
 const ABOUT: &str = "\
@@ -95,9 +96,15 @@ fn run(options: &Options) -> Result<(), Failure> {
         return Err(why.into());
     }
     if options.writes() {
-        std::fs::write(PAGE, page)?;
-        std::fs::write(std::path::Path::new(PAGE).with_extension("svg"), chart::svg(&sections))?;
-        eprintln!("written: {PAGE}");
+        write_report("comparison.md", &page)?;
+        write_report("comparison.svg", &chart::svg(&sections))?;
     }
+    Ok(())
+}
+
+fn write_report(file: &str, text: &str) -> Result<(), Failure> {
+    std::fs::create_dir_all(REPORTS)?;
+    std::fs::write(format!("{REPORTS}/{file}"), text)?;
+    eprintln!("written: target/benchmarks/{file}");
     Ok(())
 }

@@ -9,9 +9,9 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --quick            a first look, in about two minutes; a full run takes about thirty
   --only <workload>  only this one; may be repeated: shared, idempotent, tls, apart, network, contended, held, redlock,
                      frozen, postgres, postgresheld, stores;
-                     for docs/resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for docs/recipes.md: recipes, etcdheld; for docs/operations.md: lists, leaders
-  --write            write the pages also after a quick or partial run, with what that has measured
+                     for resilience.md: outage, overload, waiters, poolers, cleaning;
+                     for recipes.md: recipes, etcdheld; for operations.md: lists, leaders
+  --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured
 
 Peers in other languages take part where they are installed, or where these variables say:
 

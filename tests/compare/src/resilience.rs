@@ -18,17 +18,15 @@ use futures_util::future::LocalBoxFuture;
 pub(crate) use self::service::Store;
 use crate::options::Options;
 use crate::report::table;
-use crate::{Failure, machine};
+use crate::{Failure, machine, write_report};
 
 /// The first argument of a process that runs one case.
 pub(crate) const ROLE: &str = "--case";
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
-
 const RESILIENCE: &str = "\
 # Resilience
 
-This page measures what [Outages and overload](guides/outages.md) describes. Unless a section says otherwise, calls have \
+This page measures outages and overload. Unless a section says otherwise, calls have \
 `ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
@@ -83,8 +81,7 @@ fn run_page(options: &Options, file: &str, about: &str, scenarios: &[&Scenario])
     }
     print!("{page}");
     if options.writes() {
-        std::fs::write(format!("{DOCS}/{file}"), page)?;
-        eprintln!("written: docs/{file}");
+        write_report(file, &page)?;
     }
     Ok(())
 }
