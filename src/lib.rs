@@ -119,7 +119,7 @@ pub use distlock_runtime::private as __private;
 pub use distlock_runtime::backend;
 
 #[doc(hidden)]
-#[deprecated(note = "read docs/guides/production.md")]
+#[deprecated(note = "read docs/stores/redis.md")]
 pub mod topologies {}
 
 #[doc(hidden)]
@@ -139,24 +139,23 @@ mod documents {
         Readme: "README.md",
         Tutorial: "docs/tutorial.md",
         HowItWorks: "docs/how-it-works.md",
-        Etcd: "docs/guides/etcd.md",
-        Kubernetes: "docs/guides/kubernetes.md",
-        ZooKeeper: "docs/guides/zookeeper.md",
-        Leaders: "docs/guides/leaders.md",
+        Etcd: "docs/stores/etcd.md",
+        Kubernetes: "docs/stores/kubernetes.md",
+        ZooKeeper: "docs/stores/zookeeper.md",
         Monitoring: "docs/guides/monitoring.md",
-        Outages: "docs/guides/outages.md",
-        Sharing: "docs/guides/sharing.md",
+        Production: "docs/guides/production.md",
+        LockModes: "docs/guides/lock-modes.md",
         Troubleshooting: "docs/guides/troubleshooting.md",
     }
 
     #[cfg(feature = "cron")]
     documents! {
-        ScheduledJobs: "docs/guides/scheduled-jobs.md",
+        JobsAndLeaders: "docs/guides/jobs-and-leaders.md",
     }
 
     #[cfg(feature = "tls")]
     documents! {
-        Production: "docs/guides/production.md",
+        Redis: "docs/stores/redis.md",
     }
 
     #[cfg(feature = "test-util")]
@@ -167,6 +166,6 @@ mod documents {
     #[cfg(all(feature = "postgres", feature = "tower"))]
     documents! {
         Payments: "docs/guides/payments.md",
-        Postgres: "docs/guides/postgres.md",
+        Postgres: "docs/stores/postgres.md",
     }
 }

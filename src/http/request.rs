@@ -1,4 +1,4 @@
-//! Reads a request: its key, its body and its fingerprint. The hashes are a stored format, which `docs/reference/http.md` describes.
+//! Reads a request: its key, its body and its fingerprint. The hashes are a stored format, which `docs/reference/formats.md` describes.
 
 use std::error::Error;
 

@@ -1,4 +1,4 @@
-//! A response as the store keeps it. `docs/reference/http.md` has the format.
+//! A response as the store keeps it. `docs/reference/formats.md` has the format.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What a job saves: the outcome of each attempt, and its status. `docs/reference/records.md` has the format.
+//! What a job saves: the outcome of each attempt, and its status. `docs/reference/formats.md` has the format.
 
 use std::time::{Duration, SystemTime};
 

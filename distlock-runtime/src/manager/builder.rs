@@ -70,12 +70,12 @@ impl LockManagerBuilder {
     /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
     /// | `memory://` | this process, for tests |
     ///
-    /// Redis's default port is 6379, and 26379 for sentinels. `docs/reference/urls.md` has all parameters and variables. If your
+    /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all parameters and variables. If your
     /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
     /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis doesn't speak RESP3.
     ///
     /// `postgres://` needs the Cargo feature `postgres`. It takes several hosts, and parameters such as `?sslmode=verify-full`. Call
-    /// [`LockManager::migrate`] to create the tables. The guide on PostgreSQL in the folder `docs/` of the repository says more.
+    /// [`LockManager::migrate`] to create the tables. `docs/stores/postgres.md` says more.
     ///
     /// For TLS to Redis, turn on the Cargo feature `tls` and write `rediss://`, `rediss-sentinel://` or `rediss-cluster://`. TLS needs a
     /// rustls `CryptoProvider`. If your application has one of its own, install it before you call [`build`](Self::build).

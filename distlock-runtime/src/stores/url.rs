@@ -61,7 +61,7 @@ impl Parameter<'_> {
         let fix = match self.name {
             "db" | "database" => "write the database into the path, after the host",
             "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
-            _ => "correct or remove it, see docs/reference/urls.md",
+            _ => "correct or remove it, see the store's page in docs/stores",
         };
         invalid("url", format!("its parameter `{:.64}` is not supported; {fix}", self.name))
     }

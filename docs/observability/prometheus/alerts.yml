@@ -1,4 +1,4 @@
-# Alerts about locks. Adjust the thresholds to your service. docs/guides/runbook.md says what to do for each.
+# Alerts about locks. Adjust the thresholds to your service. docs/guides/troubleshooting.md says what to do for each.
 #
 #   promtool check rules docs/observability/prometheus/alerts.yml
 #   promtool test rules docs/observability/prometheus/alerts_test.yml

@@ -6,7 +6,7 @@ use redis::cmd;
 
 use crate::settings::Topology;
 
-const DOCUMENTATION: &str = include_str!("../../../docs/reference/redis.md");
+const DOCUMENTATION: &str = include_str!("../../../docs/stores/redis.md");
 
 /// The name, by which a link knows the connections of clients, too.
 pub(crate) const USER: &str = "locks";

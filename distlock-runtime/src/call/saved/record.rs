@@ -1,4 +1,4 @@
-//! The record of a result, as a store keeps it. `docs/reference/records.md` describes both formats.
+//! The record of a result, as a store keeps it. `docs/reference/formats.md` describes both formats.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

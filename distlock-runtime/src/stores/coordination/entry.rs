@@ -1,4 +1,4 @@
-//! What a caller writes into its node. `docs/reference/nodes.md` has the format.
+//! What a caller writes into its node. `docs/reference/formats.md` has the format.
 
 use std::time::Duration;
 

@@ -165,7 +165,7 @@ async fn closed_idle_connections_cost_no_call() {
     }
 }
 
-/// The limit that `docs/guarantees.md` states: a bare majority doesn't survive one server's early expiry.
+/// The limit that `docs/stores/redis.md` states: a bare majority doesn't survive one server's early expiry.
 #[tokio::test]
 async fn only_a_renewed_lock_survives_an_early_expiry() {
     let five = Five::start().await;

@@ -45,9 +45,8 @@ fn said(error: &RedisError) -> Option<&str> {
 pub(crate) fn explain_with(error: RedisError, address: &str, prefix: &str, script: Option<&Source>) -> StoreError {
     let is_unknown = ["command called from", "not allowed from script"].iter().any(|text| mentions(&error, text));
     if let Some(command) = failed_command(&error, script).filter(|_| is_unknown) {
-        let text = format!(
-            "{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/reference/redis.md"
-        );
+        let text =
+            format!("{address} doesn't allow `{command}` in scripts, which this lock needs; see docs/stores/redis.md");
         return StoreError::permanent(text).with_source(error);
     }
     let Some(right) = missing_right(&error, prefix, script) else { return explain(error, address) };
@@ -181,7 +180,7 @@ fn describe(error: &RedisError, address: &str) -> String {
         }
         (Some("NOPERM"), Some(detail)) => {
             format!(
-                "{address} refused our user, who lacks a right: {detail}; docs/reference/redis.md lists all that are needed"
+                "{address} refused our user, who lacks a right: {detail}; docs/stores/redis.md lists all that are needed"
             )
         }
         (_, Some(detail)) if detail.contains("scripting engine") => {
