@@ -26,6 +26,7 @@
 //! |---|---|
 //! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
 //! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, etcd, ZooKeeper or Kubernetes | [`LockManagerBuilder::url`] |
+//! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
 //! | answer requests with an `Idempotency-Key` once | the module `http` |
 //! | finish the work when its caller leaves | [`OnDrop`] |
@@ -71,9 +72,9 @@ pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
 pub use distlock_macros::scheduled;
 pub use distlock_runtime::{
-    Backoff, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease, LockError, LockEvent,
+    Backoff, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease, LockError, LockEvent,
     LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest, LockStatus, LostReason,
-    MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity, Waiter, store,
+    MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity, StoreConfig, Waiter, store,
 };
 
 #[cfg(feature = "conformance")]

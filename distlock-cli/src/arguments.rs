@@ -8,7 +8,6 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::escape::printable;
-use crate::variables::unquoted;
 
 const EXIT_CODES: &str = "Exit codes:
   0    success
@@ -132,7 +131,7 @@ pub(crate) struct Schedule {
     pub(crate) command: Vec<OsString>,
 }
 
-// `connect.rs` reads the variables, because clap can't clean them.
+// The library reads the variables, because clap can't clean them.
 #[allow(clippy::doc_markdown, reason = "these comments are the help text")]
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
@@ -193,6 +192,12 @@ fn name(text: &str) -> Result<String, &'static str> {
     } else {
         Ok(text.to_owned())
     }
+}
+
+/// Removes what comes along from files and terminals, as the library does for a URL.
+pub(crate) fn unquoted(text: &str) -> &str {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).map_or(text, str::trim)
 }
 
 /// A service may have the empty prefix, so `connect.rs` only warns of that.

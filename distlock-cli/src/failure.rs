@@ -15,7 +15,8 @@ pub(crate) const LOST: u8 = 76;
 const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
-const NAMES: [(&str, &str); 10] = [
+const NAMES: [(&str, &str); 11] = [
+    ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),
     ("`root_certificates`", "`--cacert`"),

@@ -2,7 +2,6 @@
 
 mod arguments;
 mod connect;
-mod variables;
 #[cfg(unix)]
 mod run;
 mod locks;

@@ -17,9 +17,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use self::group::Job;
 pub(crate) use self::schedule::schedule;
 use self::signals::{Signals, end_by, exit_code, suspend};
-use crate::arguments::{Run, Store};
+use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
-use crate::variables::unquoted;
 
 /// Saved results have this name, so an annotated function never takes one for its own.
 const NAME: &str = "distlock run";

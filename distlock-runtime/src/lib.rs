@@ -52,7 +52,7 @@ pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]
 pub use manager::IdempotentRequest;
-pub use manager::{DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop};
+pub use manager::{Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop};
 pub use options::{Mode, OnLost, Release};
 pub use store::{Finding, Holder, LockMode, LockStatus, SavedResult, Severity, Waiter};
-pub use stores::{Credentials, MemoryStore, ServerCheck};
+pub use stores::{Credentials, MemoryStore, ServerCheck, StoreConfig};

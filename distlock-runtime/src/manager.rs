@@ -4,8 +4,7 @@ mod health;
 mod operator;
 mod diagnose;
 mod lead;
-mod source;
-mod settings;
+mod config;
 mod request;
 mod on_drop;
 pub(crate) mod finish;
@@ -17,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::builder::LockManagerBuilder;
+pub use self::config::Config;
 #[cfg(feature = "idempotent")]
 pub use self::idempotent::IdempotentRequest;
 pub use self::on_drop::{DetachableRequest, OnDrop};
@@ -25,12 +25,12 @@ pub use self::request::LockRequest;
 use crate::call::Engine;
 use crate::key::Key;
 use crate::options::Defaults;
-use crate::store::Store;
+use crate::store::{Store, Unsupported};
 #[cfg(feature = "postgres")]
 pub(crate) use crate::stores::postgres::explain;
 #[cfg(feature = "postgres")]
 pub use crate::stores::postgres::migration;
-use crate::stores::{MemoryStore, PREFIX, unquoted};
+use crate::stores::{MemoryStore, PREFIX, StoreConfig, registry, unquoted};
 use crate::{LockError, events};
 
 /// Connects to a store, and acquires, renews and releases locks. Create one when your program starts, and
@@ -61,7 +61,7 @@ impl LockManager {
     /// # Errors
     ///
     /// - [`LockError::InvalidOption`] if the URL can't be used.
-    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default two seconds.
+    /// - [`LockError::Store`] if the store can't be reached within the connect timeout, by default three seconds.
     ///
     /// # Cancel safety
     ///
@@ -82,7 +82,7 @@ impl LockManager {
     /// Connects to the URL in the environment variable `DISTLOCK_URL`, with the default options.
     ///
     /// It reads no other variable of the command `distlock`. If `DISTLOCK_STORE_PREFIX` names another prefix, it logs a warning: the
-    /// command's locks then don't exclude this lock manager's. Pass that value to [`LockManagerBuilder::prefix`].
+    /// command's locks then don't exclude this lock manager's. [`LockManagerBuilder::env`] reads all of them.
     ///
     /// # Errors
     ///
@@ -92,13 +92,32 @@ impl LockManager {
     ///
     /// If the future is dropped, everything that it has started ends by itself.
     pub async fn from_env() -> Result<LockManager, LockError> {
-        if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(|prefix| !["", PREFIX].contains(&unquoted(&prefix))) {
+        let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
+        let of_url = url.as_ref().and_then(|url| StoreConfig::of(unquoted(url)).ok()).unwrap_or_default();
+        let is_ignored = |prefix: String| !["", PREFIX, of_url.prefix().unwrap_or(PREFIX)].contains(&unquoted(&prefix));
+        if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
             events::prefix_ignored();
         }
-        let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
         let unset =
             || crate::error::invalid("url", "set the environment variable `DISTLOCK_URL`, e.g. to `redis://host`");
         LockManager::connect(url.ok_or_else(unset)?).await
+    }
+
+    /// Lets all lock managers of this process open a [store of your own](crate::store) by a URL that begins with `scheme://`.
+    ///
+    /// `open` makes the store, and sends nothing: [`Store::connect`] follows. `examples/own_store.rs` is a whole one.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if the scheme is taken, or isn't one. What `open` refuses becomes such an error of `connect`.
+    pub fn register_store<S: Store>(
+        scheme: &str,
+        open: impl Fn(&StoreConfig) -> Result<S, Unsupported> + Send + Sync + 'static,
+    ) -> Result<(), LockError> {
+        registry::register(scheme, move |config| match open(config) {
+            Ok(store) => Ok(Arc::new(store)),
+            Err(Unsupported { option, reason }) => Err(LockError::InvalidOption { option, reason }),
+        })
     }
 
     /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in another process.

@@ -284,10 +284,9 @@ impl Options {
             let reason = format!("{max_hold:?}; it must not be below the ttl, which is {ttl:?}");
             return Err(LockError::InvalidOption { option: "max_hold", reason });
         }
-        if let Some(wait) = self.wait.filter(|wait| *wait > Options::MAX_WAIT || wait.is_zero()) {
-            let reason = format!("{wait:?}; it must be more than nothing and at most 24 h");
-            return Err(LockError::InvalidOption { option: "wait", reason });
-        }
+        self.wait.map_or(Ok(()), check_wait)?;
+        // A call with a `retry` of its own has said how long it tries.
+        let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none()));
         if let Some(keep) = self.idempotent.filter(|keep| !(Options::MIN_KEEP..=Options::MAX_KEEP).contains(keep)) {
             let reason = format!("{keep:?}; a result is kept for 1 s to 365 days");
             return Err(LockError::InvalidOption { option: "idempotent", reason });
@@ -297,7 +296,7 @@ impl Options {
             ttl,
             retry: self.retry.unwrap_or(defaults.retry),
             backoff: self.backoff.unwrap_or(defaults.backoff),
-            wait: if self.leads { Some(NO_DEADLINE) } else { self.wait },
+            wait: if self.leads { Some(NO_DEADLINE) } else { wait },
             wait_retry: self.retry,
             fencing_token: self.fencing_token,
             reentrant: !self.not_reentrant,
@@ -319,6 +318,13 @@ fn check_ttl(ttl: Duration) -> Result<(), LockError> {
         return Ok(());
     }
     Err(LockError::InvalidOption { option: "ttl", reason: format!("{ttl:?}; it must be from 100 ms to 24 h") })
+}
+
+fn check_wait(wait: Duration) -> Result<(), LockError> {
+    if wait > Options::MAX_WAIT || wait.is_zero() {
+        return Err(invalid("wait", format!("{wait:?}; it must be more than nothing and at most 24 h")));
+    }
+    Ok(())
 }
 
 pub(crate) fn check_timeout(option: &'static str, timeout: Duration) -> Result<(), LockError> {

@@ -12,25 +12,17 @@ pub(crate) mod zookeeper;
 pub(crate) mod kubernetes;
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
 pub(crate) mod coordination;
-#[cfg(feature = "tls")]
-mod tls;
-mod certificates;
-mod credentials;
-mod url;
-mod handshake;
+pub(crate) mod registry;
+mod config;
+pub(crate) mod wait;
+mod net;
 mod downloads;
-mod waiting;
-mod heartbeats;
-mod pace;
-mod wakeups;
 mod notes;
 
-pub(crate) use self::certificates::Certificates;
-pub use self::credentials::Credentials;
-pub(crate) use self::credentials::CredentialsProvider;
+pub(crate) use self::config::PREFIX;
+pub use self::config::{ServerCheck, StoreConfig};
 pub use self::memory::MemoryStore;
-pub use self::redis::ServerCheck;
-pub(crate) use self::url::unquoted;
-
-pub(crate) const PREFIX: &str = "lock:";
-pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+pub(crate) use self::net::certificates::{Certificates, Pem};
+pub use self::net::credentials::Credentials;
+pub(crate) use self::net::credentials::CredentialsProvider;
+pub(crate) use self::net::url::unquoted;

@@ -66,6 +66,8 @@ impl SavedResponse {
         let done =
             SavedResponse { format: FORMAT, status: response.status().as_u16(), headers: Vec::new(), body: None };
         if response.body().size_hint().exact().is_none_or(|length| length > limit as u64) {
+            let status = done.status;
+            tracing::warn!(target: "distlock", status, limit, "a response is too large or of unknown length, so a retry gets 500");
             return done;
         }
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());

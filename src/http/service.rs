@@ -125,7 +125,8 @@ where
 impl Config {
     fn call(&self, key: String) -> IdempotentRequest {
         let request = self.locks.lock(key).on_lost(self.on_lost);
-        let request = self.wait.into_iter().fold(request, LockRequest::wait);
+        // With a `retry` of its own, the call doesn't get the lock manager's `wait`.
+        let request = if let Some(wait) = self.wait { request.wait(wait) } else { request.retry(0) };
         let request = self.max_hold.into_iter().fold(request, LockRequest::max_hold);
         request.idempotent(self.keep).name(NAME)
     }

@@ -16,14 +16,15 @@ use super::attempts::{Attempts, Request};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
 use crate::store::{
     Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError,
-    Unsupported, WaitEvent,
+    Unsupported,
 };
+use crate::stores::wait::ask_until_granted;
 use crate::{FencingToken, task};
 
 /// How often a waiting caller asks, to keep its place in the queue.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
-/// The pause of a waiting caller after a transient error, or near the end of the holder's lease.
+/// The pause of a waiting caller near the end of the holder's lease.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// A backend reserves a shared lock for exactly the time that it is given, and a retry may be late by this much.
@@ -150,23 +151,15 @@ impl BackendStore {
 
     async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Result<Acquired, StoreError> {
         self.subscribe.notify_one();
-        loop {
-            let mut wakeups = self.wakeups.subscribe();
-            report(WaitEvent::Asking);
-            let pause = match self.ask(from_ref(&lock), true).await {
-                Ok(Acquired::Refused(refusal)) => {
-                    report(WaitEvent::Refused(&refusal));
-                    refusal.remaining.clamp(SHORTEST_PAUSE, HEARTBEAT)
-                }
-                Err(error) if error.is_transient() && !error.is_unsettled() => {
-                    report(WaitEvent::Failed(&error));
-                    SHORTEST_PAUSE.mul_f64(1.0 + fastrand::f64())
-                }
-                answer => return answer,
-            };
+        let ask = || async {
+            let wakeups = self.wakeups.subscribe();
+            Ok((self.ask(from_ref(&lock), true).await?, wakeups))
+        };
+        let pause = |refusal: Refusal, mut wakeups: broadcast::Receiver<Option<String>>| async move {
             let woken = async { while matches!(wakeups.recv().await, Ok(Some(token)) if token != lock.token) {} };
-            let _ = timeout(pause, woken).await;
-        }
+            let _ = timeout(refusal.remaining.clamp(SHORTEST_PAUSE, HEARTBEAT), woken).await;
+        };
+        ask_until_granted(report, ask, pause, std::future::pending).await
     }
 
     async fn ask(&self, locks: &[Lock<'_>], in_queue: bool) -> Result<Acquired, StoreError> {

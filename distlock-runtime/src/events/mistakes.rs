@@ -32,17 +32,8 @@ pub(crate) fn polled_after_its_end() {
     TOLD.call_once(|| error!(target: "distlock", "a call was awaited again after its end, and will wait for ever"));
 }
 
-/// Locks are kept in this process alone, by a URL that may have been meant for tests.
-pub(crate) fn in_memory() {
-    warn!(target: "distlock", "locks are kept in memory (`memory://`): they exclude nobody in another process");
-}
-
-pub(crate) fn setting_ignored(option: &'static str, store: &str) {
-    warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
-}
-
 pub(crate) fn prefix_ignored() {
     let text = "`from_env` ignores DISTLOCK_STORE_PREFIX, so the command `distlock` and this process don't exclude each other; \
-                pass the value to the builder's `prefix`, or unset it";
+                write `?prefix=` into DISTLOCK_URL instead, or call `LockManager::builder().env()`";
     warn!(target: "distlock", "{text}");
 }

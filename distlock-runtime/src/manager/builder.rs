@@ -4,15 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::config::Config;
 use super::default_owner;
-use super::settings::Settings;
-use super::source::Source;
 use crate::call::Engine;
 use crate::error::invalid;
 use crate::events::{Callback, Listener, LockEvent, ShownKeys};
 use crate::options::{Defaults, Release, check_timeout};
 use crate::store::{Store, StoreError};
-use crate::stores::redis;
+use crate::stores::registry::Source;
+use crate::stores::{Certificates, PREFIX, StoreConfig};
 use crate::{Backoff, LockError, LockManager};
 
 /// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url). Everything else has a default.
@@ -35,9 +35,13 @@ use crate::{Backoff, LockError, LockManager};
 /// ```
 #[must_use = "a builder does nothing until `build` is awaited"]
 pub struct LockManagerBuilder {
-    source: Source,
-    settings: Settings,
-    owner: Option<String>,
+    source: Option<Source>,
+    /// What the methods have set. It comes before the environment, and that before the file.
+    given: Config,
+    reads_env: bool,
+    file: Config,
+    /// Of these two, only what a `Config` lacks.
+    store: StoreConfig,
     defaults: Defaults,
     listener: Option<Callback>,
     shown_keys: ShownKeys,
@@ -46,9 +50,11 @@ pub struct LockManagerBuilder {
 impl LockManagerBuilder {
     pub(super) fn new() -> LockManagerBuilder {
         LockManagerBuilder {
-            source: Source::Unset,
-            settings: Settings::default(),
-            owner: None,
+            source: None,
+            given: Config::default(),
+            reads_env: false,
+            file: Config::default(),
+            store: StoreConfig::default(),
             defaults: Defaults::default(),
             listener: None,
             shown_keys: ShownKeys::default(),
@@ -70,6 +76,8 @@ impl LockManagerBuilder {
     /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
     /// | `memory://` | this process, for tests |
     ///
+    /// Every store takes `?prefix=`: lock managers with different ones share no lock. With TLS, `?cacert=`, `cert` and `key` name PEM files.
+    ///
     /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all parameters and variables. If your
     /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
     /// `?sentinel_user=..&sentinel_password=..`. Add `?protocol=resp2` if your Redis doesn't speak RESP3.
@@ -81,7 +89,34 @@ impl LockManagerBuilder {
     /// rustls `CryptoProvider`. If your application has one of its own, install it before you call [`build`](Self::build).
     /// Otherwise `build` installs `ring`.
     pub fn url(mut self, url: impl Into<String>) -> Self {
-        self.source = Source::Url(url.into());
+        self.source = Some(Source::Url(url.into()));
+        self
+    }
+
+    /// Takes what no other method sets from the variables of the command `distlock`. So a service and its scripts share their locks.
+    ///
+    /// These are `DISTLOCK_URL`, `DISTLOCK_STORE_PREFIX`, `DISTLOCK_OWNER`, `DISTLOCK_REPLICA_ACKS`, `DISTLOCK_TIMEOUT` for both timeouts, and
+    /// the paths `DISTLOCK_CACERT`, `DISTLOCK_CERT` and `DISTLOCK_CERT_KEY`. White space and quotes around a value don't count, and an empty
+    /// one is unset. [`build`](Self::build) reads them.
+    pub fn env(mut self) -> Self {
+        self.reads_env = true;
+        self
+    }
+
+    /// Takes what neither another method nor [`env`](Self::env) sets from your configuration file, whatever the order of the calls.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{Config, LockManager};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let config: Config = serde_json::from_str(r#"{"url": "memory://", "ttl": "5s", "wait": "10s"}"#)?;
+    /// let locks = LockManager::builder().config(config).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn config(mut self, config: Config) -> Self {
+        self.file = config;
         self
     }
 
@@ -90,7 +125,7 @@ impl LockManagerBuilder {
     /// The client brings its own certificates. distlock changes some of its TCP settings, so that it notices a broken connection
     /// early.
     pub fn redis_client(mut self, client: ::redis::Client) -> Self {
-        self.source = Source::Redis(redis::Source::Client(Box::new(client)));
+        self.source = Some(Source::RedisClient(Box::new(client)));
         self
     }
 
@@ -104,31 +139,37 @@ impl LockManagerBuilder {
     /// There is no queue over several servers. With `wait`, callers ask again after random pauses. [`build`](Self::build) needs a
     /// majority, and then waits at most half a second more for the other servers.
     pub fn redlock<U: Into<String>>(mut self, urls: impl IntoIterator<Item = U>) -> Self {
-        self.source = Source::Redis(redis::Source::Redlock(urls.into_iter().map(Into::into).collect()));
+        self.source = Some(Source::Redlock(urls.into_iter().map(Into::into).collect()));
         self
     }
 
     /// Keeps locks in a [store](crate::store) of your own.
     pub fn store(mut self, store: impl Store) -> Self {
-        self.source = Source::Store(Arc::new(store));
+        self.source = Some(Source::Store(Arc::new(store)));
         self
     }
 
     /// Sets the name that others see when this process holds a lock. Default: `host/pid`. Range: 1 to 256 bytes.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
-        self.owner = Some(owner.into());
+        self.given.owner = Some(owner.into());
         self
     }
 
     /// Sets `ttl` for locks that don't set it themselves. Default: 30 s. Range: 100 ms to 24 h.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.defaults.ttl = ttl;
+        self.given.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets `wait` for locks that set neither `wait` nor `retry` themselves. Default: zero, so they don't wait. Range: up to 24 h.
+    pub fn wait(mut self, wait: Duration) -> Self {
+        self.given.wait = Some(wait);
         self
     }
 
     /// Sets `retry` for locks that don't set it themselves. Default: 0.
     pub fn retry(mut self, retry: u32) -> Self {
-        self.defaults.retry = retry;
+        self.given.retry = Some(retry);
         self
     }
 
@@ -147,14 +188,14 @@ impl LockManagerBuilder {
     /// Sets how long to wait for an answer from the server. Default: 3 s. It is never more than a third of the lock's `ttl`. A renewal
     /// waits longer, because it has the rest of its lease.
     pub fn command_timeout(mut self, timeout: Duration) -> Self {
-        self.defaults.command_timeout = timeout;
+        self.given.command_timeout = Some(timeout);
         self
     }
 
     /// Sets how many calls may wait at the same time, for a lock or for the store. Default: 250,000. A further call that would have to wait
     /// fails at once with [`LockError::Overloaded`]. Calls that get their lock without waiting aren't affected.
     pub fn max_waiters(mut self, max_waiters: usize) -> Self {
-        self.defaults.max_waiters = max_waiters;
+        self.given.max_waiters = Some(max_waiters);
         self
     }
 
@@ -240,20 +281,22 @@ impl LockManagerBuilder {
     }
 
     fn open(self) -> Result<LockManager, LockError> {
-        self.defaults.check()?;
-        if self.defaults.max_waiters == 0 {
-            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
-        }
-        self.settings.connect_timeout.map_or(Ok(()), |timeout| check_timeout("connect_timeout", timeout))?;
-        let store = self.source.open(&self.settings)?;
-        let owner = self.owner.unwrap_or_else(default_owner);
+        let given = if self.reads_env { self.given.or_env()? } else { self.given };
+        let config = given.or(self.file);
+        let defaults = config.defaults(self.defaults)?;
+        let unset = || {
+            invalid("url", "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with DISTLOCK_URL")
+        };
+        let source = self.source.or(config.url.clone().map(Source::Url)).ok_or_else(unset)?;
+        let owner = config.owner.clone().unwrap_or_else(default_owner);
+        let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
         let listener = self.listener.map(Listener::start).transpose().map_err(|error| LockError::Store {
             operation: "start the listener's thread".to_owned(),
             attempts: 1,
             source: StoreError::permanent(error.to_string()),
         })?;
-        let engine = Arc::new(Engine::new(store, &owner, self.defaults).observed(listener, self.shown_keys));
+        let engine = Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
         Ok(LockManager { engine })
     }
 }
@@ -261,12 +304,45 @@ impl LockManagerBuilder {
 impl fmt::Debug for LockManagerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A URL, a client and a certificate may have a secret in them.
-        let LockManagerBuilder { owner, defaults, shown_keys, .. } = self;
+        let LockManagerBuilder { given, shown_keys, .. } = self;
         f.debug_struct("LockManagerBuilder")
-            .field("owner", owner)
-            .field("defaults", defaults)
+            .field("given", given)
             .field("shown_keys", shown_keys)
             .finish_non_exhaustive()
+    }
+}
+
+impl Config {
+    fn defaults(&self, others: Defaults) -> Result<Defaults, LockError> {
+        let defaults = Defaults {
+            ttl: self.ttl.unwrap_or(others.ttl),
+            wait: self.wait.filter(|wait| !wait.is_zero()),
+            retry: self.retry.unwrap_or(others.retry),
+            command_timeout: self.command_timeout.unwrap_or(others.command_timeout),
+            max_waiters: self.max_waiters.unwrap_or(others.max_waiters),
+            ..others
+        };
+        if defaults.max_waiters == 0 {
+            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
+        }
+        defaults.check().map(|()| defaults)
+    }
+
+    fn store(self, mut store: StoreConfig) -> Result<StoreConfig, LockError> {
+        self.connect_timeout.map_or(Ok(()), |timeout| check_timeout("connect_timeout", timeout))?;
+        if self.cert.is_some() != self.cert_key.is_some() {
+            return Err(invalid(
+                "client_certificate",
+                "a certificate and its key belong together, and one of them is missing",
+            ));
+        }
+        store.certificates = Certificates { roots: self.cacert, client: self.cert.zip(self.cert_key) };
+        store.prefix = self.prefix.filter(|prefix| prefix != PREFIX);
+        store.schema = self.schema;
+        store.connect_timeout = self.connect_timeout;
+        store.pool_size = self.pool_size;
+        store.replica_acks = self.replica_acks.unwrap_or(0);
+        Ok(store)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{OnLost, Release, check_timeout, check_ttl};
+use super::{OnLost, Release, check_timeout, check_ttl, check_wait};
 use crate::store::LockMode;
 use crate::{Backoff, LockError};
 
@@ -13,6 +13,7 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Defaults {
     pub(crate) ttl: Duration,
+    pub(crate) wait: Option<Duration>,
     pub(crate) retry: u32,
     pub(crate) backoff: Backoff,
     pub(crate) release: Release,
@@ -23,6 +24,7 @@ pub(crate) struct Defaults {
 impl Defaults {
     pub(crate) fn check(&self) -> Result<(), LockError> {
         check_ttl(self.ttl)?;
+        self.wait.map_or(Ok(()), check_wait)?;
         check_timeout("command_timeout", self.command_timeout)
     }
 }
@@ -31,6 +33,7 @@ impl Default for Defaults {
     fn default() -> Defaults {
         Defaults {
             ttl: Duration::from_secs(30),
+            wait: None,
             retry: 0,
             backoff: Backoff::default(),
             release: Release::default(),

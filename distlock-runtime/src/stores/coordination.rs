@@ -24,13 +24,8 @@ mod expiry;
 mod rules;
 mod service;
 mod entry;
-#[cfg(any(feature = "etcd", feature = "kubernetes"))]
-pub(super) mod http2;
-pub(super) mod link;
-pub(super) mod target;
 
 pub(super) use self::entry::{Entry, State};
 pub(super) use self::fencing::{Base, Stored};
 pub(super) use self::service::{Container, First, Listed, Node, Reply, Service, View};
 pub(super) use self::store::CoordinatedStore;
-pub(crate) use self::target::Settings;

@@ -13,8 +13,11 @@ mod messages;
 use std::sync::Arc;
 
 use self::service::Etcd;
-use super::coordination::target::{Host, Parsed, Target};
-use super::coordination::{CoordinatedStore, Settings};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
+use super::config::{PREFIX, StoreConfig};
+use super::coordination::CoordinatedStore;
+use super::net::target::{Parsed, Target};
+use super::net::url::Host;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
@@ -22,13 +25,14 @@ use crate::store::Store;
 const PORT: u16 = 2379;
 
 /// Makes a store. Nothing is sent before the store is used.
-pub(crate) fn open(url: &str, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
-    let (target, prefix) = read(url, settings)?;
-    Ok(Arc::new(CoordinatedStore::new(Etcd::new(target, prefix)?)))
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check("etcd", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    Ok(Arc::new(CoordinatedStore::new(Etcd::new(read(config)?, config.prefix().unwrap_or(PREFIX).to_owned())?)))
 }
 
-fn read(url: &str, settings: &Settings) -> Result<(Target, String), LockError> {
-    let parsed = Parsed::new(url, &["prefix"])?;
+fn read(config: &StoreConfig) -> Result<Target, LockError> {
+    let url = config.url();
+    let parsed = Parsed::new(url, &[])?;
     // `ETCDCTL_ENDPOINTS` has a scheme before each host.
     let is_tls =
         url.to_ascii_lowercase().starts_with("etcds:") || parsed.location.to_ascii_lowercase().contains("https://");
@@ -37,11 +41,7 @@ fn read(url: &str, settings: &Settings) -> Result<(Target, String), LockError> {
     if hosts.contains('/') {
         return Err(invalid("url", "etcd takes no path; to choose where the keys are, write `?prefix=`"));
     }
-    let prefix = parsed.parameters.get("prefix").unwrap_or(&settings.prefix).clone();
-    if prefix != settings.prefix && settings.prefix != super::PREFIX {
-        return Err(invalid("prefix", "the URL has another one; remove one of them"));
-    }
-    Ok((Target::new("etcd", Host::list(hosts, PORT)?, is_tls, &parsed, settings)?, prefix))
+    Target::new("etcd", Host::list(hosts, PORT)?, is_tls.then_some(&["h2"]), &parsed, config)
 }
 
 #[cfg(test)]
@@ -56,8 +56,9 @@ mod tests {
             ("etcd://http://a:1/,http://b:2", "etcd at a:1,b:2 false lock:"),
             ("etcd://http://a:1, HTTPS://b:2?prefix=", "etcd at a:1,b:2 true "),
         ] {
-            let (target, prefix) = read(url, &Settings::default()).unwrap();
-            assert_eq!(format!("{target} {} {prefix}", target.is_tls), expected);
+            let config = StoreConfig::of(url).unwrap();
+            let target = read(&config).unwrap();
+            assert_eq!(format!("{target} {} {}", target.tls.is_some(), config.prefix().unwrap_or(PREFIX)), expected);
         }
     }
 
@@ -66,12 +67,14 @@ mod tests {
         for (url, expected) in [
             ("etcd://a/locks", "`?prefix=`"),
             ("etcd://a?timeout=1", "`timeout`"),
-            ("etcds://a?cacert=/missing", "`cacert` can't be read"),
+            ("etcds://a?cacert=/missing", "`/missing` of `cacert`: it can't be read"),
+            ("etcds://a?cacert=/dev/zero", "larger than 4 MiB"),
+            ("etcd://a?prefix=a?cacert=b", "`prefix` is ambiguous"),
             ("etcds://a?cert=Cargo.toml", "belong together"),
             ("etcd://a?cacert=Cargo.toml", "`etcds://`"),
             ("etcds://a?cacert=Cargo.toml", "no certificate"),
         ] {
-            let error = read(url, &Settings::default()).err().unwrap().to_string();
+            let error = StoreConfig::of(url).and_then(|config| read(&config)).err().unwrap().to_string();
             assert!(error.contains(expected), "{url}: {error}");
         }
     }

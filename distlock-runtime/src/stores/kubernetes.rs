@@ -4,42 +4,55 @@ mod service;
 mod lease;
 mod rights;
 mod api;
+mod client;
 mod throttle;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::api::Api;
 use self::rights::Rights;
 use self::service::Kubernetes;
-use super::coordination::target::{Host, Parsed, Target};
-use super::coordination::{CoordinatedStore, Settings};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
+use super::config::StoreConfig;
+use super::coordination::CoordinatedStore;
+use super::net::certificates::Pem;
+use super::net::target::{Parsed, Target};
+use super::net::url::Host;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
+/// A proxy before the API server may speak only the second.
+const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
+
 struct Cluster {
     target: Target,
+    /// Where a proxy has the API. It is empty, or begins with a slash.
+    base_path: String,
     namespace: String,
+    /// What comes before each key.
+    prefix: String,
     token_file: Option<PathBuf>,
 }
 
 /// Makes a store. Nothing is sent before the store is used.
-pub(crate) fn open(url: &str, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
-    let cluster = read(url, settings, Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check("Kubernetes", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
     Ok(Arc::new(CoordinatedStore::new(Kubernetes(Api::new(cluster)?, Rights::default()))))
 }
 
 /// With an explicit server, nothing of the pod is used: its token must not reach another cluster.
 fn read(
-    url: &str,
-    settings: &Settings,
+    mut config: StoreConfig,
     account: &Path,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Cluster, LockError> {
-    let mut parsed = Parsed::new(url, &["server", "token_file"])?;
+    let parsed = Parsed::new(config.url(), &["server", "token_file"])?;
     if parsed.login.is_some() {
         return Err(invalid(
             "url",
@@ -48,11 +61,8 @@ fn read(
     }
     let (mut namespace, mut token_file) =
         (parsed.location.trim_end_matches('/').to_owned(), parsed.parameters.get("token_file").map(PathBuf::from));
-    let hosts = if let Some(server) = parsed.parameters.get("server") {
-        if server.contains("http://") {
-            return Err(invalid("url", "the `server` must use `https://`"));
-        }
-        Host::list(server.replace("https://", "").trim_end_matches('/'), 443)?
+    let Server { hosts, base_path, is_tls } = if let Some(server) = parsed.parameters.get("server") {
+        Server::parse(server, &config)?
     } else {
         let host = pod_server(variable)?;
         let mounted = |name| {
@@ -64,16 +74,16 @@ fn read(
             };
             Some(account.join(name)).filter(|file| file.exists()).ok_or_else(missing)
         };
-        if token_file.is_none() && settings.credentials.0.is_none() {
+        if token_file.is_none() && config.credentials.0.is_none() {
             token_file = Some(mounted("token")?);
         }
-        if settings.certificates.roots.is_none() && !parsed.parameters.contains_key("cacert") {
-            parsed.parameters.insert("cacert".to_owned(), mounted("ca.crt")?.display().to_string());
+        if config.certificates.roots.is_none() {
+            config.certificates.roots = Some(Pem::file("url", "cacert", mounted("ca.crt")?));
         }
         if namespace.is_empty() {
             std::fs::read_to_string(mounted("namespace")?).unwrap_or_default().trim().clone_into(&mut namespace);
         }
-        vec![host]
+        Server { hosts: vec![host], base_path: String::new(), is_tls: true }
     };
     if namespace.len() > 63 || namespace.contains('.') || !lease::is_name(&namespace) {
         return Err(invalid(
@@ -81,13 +91,44 @@ fn read(
             "write `kubernetes://<namespace>`, with lower-case letters, digits and `-`; an address goes into `?server=`",
         ));
     }
-    Ok(Cluster { target: Target::new("Kubernetes", hosts, true, &parsed, settings)?, namespace, token_file })
+    let target = Target::new("Kubernetes", hosts, is_tls.then_some(PROTOCOLS), &parsed, &config)?;
+    Ok(Cluster { target, base_path, namespace, prefix: config.prefix().unwrap_or_default().to_owned(), token_file })
+}
+
+struct Server {
+    hosts: Vec<Host>,
+    base_path: String,
+    is_tls: bool,
+}
+
+impl Server {
+    fn parse(server: &str, config: &StoreConfig) -> Result<Server, LockError> {
+        let is_tls = !server.contains("http://");
+        let location = server.replace(if is_tls { "https://" } else { "http://" }, "");
+        let (hosts, path) = location.split_at(location.find('/').unwrap_or(location.len()));
+        let hosts = Host::list(hosts, if is_tls { 443 } else { 80 })?;
+        if !path.chars().all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c)) || path.contains("//") {
+            return Err(invalid("url", "write the path of `server` once, behind the last host, and without a query"));
+        }
+        let is_local =
+            |host: &Host| host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
+            let exception =
+                "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
+            return Err(invalid("url", format!("the `server` must use `https://`; {exception}")));
+        }
+        Ok(Server { hosts, base_path: path.trim_end_matches('/').to_owned(), is_tls })
+    }
 }
 
 fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockError> {
     let port = variable("KUBERNETES_SERVICE_PORT").and_then(|port| port.parse().ok());
-    let outside =
-        || invalid("url", "this process runs in no pod; add `?server=https://host:6443&token_file=..&cacert=..`");
+    let outside = || {
+        invalid(
+            "url",
+            "this process runs in no pod; start `kubectl proxy` and add `?server=http://127.0.0.1:8001`, or add `?server=https://host:6443&token_file=..&cacert=..`",
+        )
+    };
     variable("KUBERNETES_SERVICE_HOST").zip(port).map(|(name, port)| Host { name, port }).ok_or_else(outside)
 }
 
@@ -97,15 +138,20 @@ mod tests {
 
     fn described(url: &str, is_in_pod: bool) -> String {
         let variable = |name: &str| is_in_pod.then(|| if name.ends_with("HOST") { "::1" } else { "6443" }.to_owned());
-        match read(url, &Settings::default(), Path::new("/no/account"), variable) {
-            Ok(Cluster { target, namespace, token_file }) => format!("{target} {namespace} {token_file:?}"),
+        match read(StoreConfig::of(url).unwrap(), Path::new("/no/account"), variable) {
+            Ok(Cluster { target, base_path, namespace, token_file, .. }) => {
+                format!("{target}{base_path} {namespace} {token_file:?}")
+            }
             Err(error) => error.to_string(),
         }
     }
 
     #[test]
     fn an_explicit_server_gets_nothing_of_the_pod() {
-        assert_eq!(described("kubernetes://shop/?server=https://api/", true), "Kubernetes at api:443 shop None");
+        assert_eq!(
+            described("kubernetes://shop/?server=https://api/k8s/c-1/", true),
+            "Kubernetes at api:443/k8s/c-1 shop None"
+        );
         assert_eq!(described("kubernetes://a?server=b:1&token_file=t", false), "Kubernetes at b:1 a Some(\"t\")");
     }
 
@@ -117,11 +163,11 @@ mod tests {
             std::fs::write(files.path(name), text).unwrap();
         }
         let variable = |name: &str| Some(if name.ends_with("HOST") { "::1" } else { "6443" }.to_owned());
-        let Cluster { target, namespace, token_file } =
-            read("kubernetes://", &Settings::default(), files.folder.path(), variable).unwrap();
+        let Cluster { target, namespace, token_file, .. } =
+            read(StoreConfig::of("kubernetes://").unwrap(), files.folder.path(), variable).unwrap();
         assert_eq!(format!("{target} {namespace}"), "Kubernetes at [::1]:6443 shop");
         assert_eq!(
-            (token_file, target.certificates().unwrap().roots),
+            (token_file, target.tls.unwrap().certificates().roots.map(|pem| pem.text)),
             (Some(files.path("token").into()), Some(files.pem("ca.pem")))
         );
     }

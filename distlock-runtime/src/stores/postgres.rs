@@ -26,7 +26,6 @@ mod sslmode;
 mod url;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use self::checks::Checks;
 pub(crate) use self::errors::explain;
@@ -34,30 +33,23 @@ pub use self::migrate::migration;
 use self::store::PostgresStore;
 use self::target::Target;
 use self::url::Parameters;
-use super::{Certificates, CredentialsProvider};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
+use super::config::StoreConfig;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
 
-/// The builder's settings, which come before those of the URL.
-pub(crate) struct Settings<'a> {
-    /// The schema of the tables.
-    pub(crate) schema: Option<&'a str>,
-    pub(crate) connect_timeout: Option<Duration>,
-    pub(crate) certificates: &'a Certificates,
-    pub(crate) credentials: CredentialsProvider,
-    pub(crate) pool_size: Option<usize>,
-}
-
-/// Makes a store. Nothing is sent before the store is used.
-///
-/// # Errors
-///
-/// [`LockError::InvalidOption`] for a URL or a setting that can't be used.
-pub(crate) fn open(url: &str, settings: &Settings<'_>) -> Result<Arc<dyn Store>, LockError> {
-    let parameters = Parameters::read(url, |name| std::env::var(name).ok())?;
-    let chosen = settings.schema.or(parameters.get("schema"));
-    let (schema, pool_size) = (chosen.unwrap_or("public"), settings.pool_size.unwrap_or(2));
+/// Makes a store. Nothing is sent before the store is used. The builder's settings come before those of the URL.
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check("PostgreSQL", &[Schema, ConnectTimeout, Tls, Credentials, PoolSize], &[])?;
+    let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
+    let prefix = config.prefix().filter(|prefix| !prefix.is_empty());
+    let chosen = config.schema.as_deref().or(parameters.get("schema")).or(prefix);
+    if prefix.is_some() && prefix != chosen {
+        return Err(invalid("url", "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`"));
+    }
+    let schema = chosen.unwrap_or("public");
+    let pool_size = config.pool_size.unwrap_or(2);
     if !(1..=1_000).contains(&pool_size) {
         return Err(invalid("pool_size", format!("{pool_size}; it must be from 1 to 1,000")));
     }
@@ -66,7 +58,7 @@ pub(crate) fn open(url: &str, settings: &Settings<'_>) -> Result<Arc<dyn Store>,
         return Err(invalid("schema", "it must have from 1 to 63 bytes, and no `$$`"));
     }
     Ok(Arc::new(PostgresStore::new(
-        Target::new(&parameters, settings)?,
+        Target::new(&parameters, config)?,
         schema,
         pool_size,
         Checks::new(chosen.is_none()),

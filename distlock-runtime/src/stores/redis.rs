@@ -11,112 +11,96 @@ mod protocol;
 mod tests;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use redis::Client;
 
 use self::protocol::identity::Identity;
-use self::topology::cluster::Cluster;
+use self::topology::cluster::{Access, Cluster};
 use self::topology::redlock::Redlock;
 use self::topology::server::Server;
 use self::topology::store::RedisStore;
 use self::transport::checks::Checks;
-pub use self::transport::checks::ServerCheck;
+use self::transport::client::client;
 use self::transport::connector::{Setup, Target};
-use self::transport::tls::Tls;
-pub(crate) use self::urls::SCHEMES;
-use self::urls::redlock as several;
+use self::transport::sentinel::Service;
+pub(super) use self::urls::SCHEMES;
+use self::urls::Servers;
+use super::config::Setting::{self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck};
+use super::config::{PREFIX, StoreConfig};
+use super::net::certificates::Certificates;
+use super::net::tls::{Tls, Trust};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
-use crate::stores::{Certificates, CredentialsProvider};
-
-/// Where Redis is.
-pub(crate) enum Source {
-    /// A URL with one of the [`SCHEMES`].
-    Url(String),
-    /// The URLs of independent servers.
-    Redlock(Vec<String>),
-    Client(Box<Client>),
-}
-
-/// How to use Redis.
-pub(crate) struct Settings {
-    /// The beginning of all names in Redis.
-    pub(crate) prefix: String,
-    pub(crate) connect_timeout: Duration,
-    pub(crate) certificates: Certificates,
-    pub(crate) credentials: CredentialsProvider,
-    /// How many replicas must confirm a lock.
-    pub(crate) replica_acks: u32,
-    pub(crate) skipped_checks: Vec<ServerCheck>,
-}
 
 /// Makes a store. Nothing is sent before the store is used.
-///
-/// # Errors
-///
-/// [`LockError::InvalidOption`] for a URL or a setting that can't be used.
-pub(crate) fn open(source: &Source, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
-    if settings.prefix.contains(['{', '}']) {
-        return Err(invalid(
-            "prefix",
-            "it must not contain braces, which mark the part of a name that decides on its slot",
-        ));
-    }
-    match source {
-        Source::Redlock(urls) => {
-            settings.over_several(&urls.iter().map(|url| urls::normal(url)).collect::<Result<Vec<_>, _>>()?)
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    over(urls::parse(config.url())?, config)
+}
+
+pub(super) fn open_redlock(urls: &[String], config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    over(urls::redlock(urls)?, config)
+}
+
+pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.certificates.none_for("a client of the `redis` crate has its own certificates")?;
+    let client = client(own.get_connection_info().clone(), &Certificates::default())?;
+    Ok(over_one(Target::Server(Arc::new(client)), Setup { tls: None, ..setup(config)?.0 }))
+}
+
+fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    let (setup, certificates) = setup(config)?;
+    let client = |info| client(info, &certificates);
+    Ok(match servers {
+        Servers::One(info) => over_one(Target::Server(Arc::new(client(info)?)), setup),
+        Servers::Service { name, sentinels, primary } => {
+            let sentinels = sentinels.into_iter().map(client).collect::<Result<_, _>>()?;
+            let primary = client(primary)?.get_connection_info().clone();
+            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.tls.clone()))), setup)
         }
-        Source::Url(url) => settings.at(&urls::normal(url)?),
-        Source::Client(client) => {
-            settings.certificates.none_for("a client of the `redis` crate has its own")?;
-            let client = Certificates::default().client(client.get_connection_info().clone())?;
-            Ok(over_one(Target::Server(Arc::new(client)), Setup { tls: None, ..settings.setup() }))
+        Servers::Cluster { seeds, like } => {
+            let identity = setup.identity.clone();
+            let like = client(like)?.get_connection_info().clone();
+            Arc::new(RedisStore::new(Cluster::new(Access { seeds, like, setup }), identity))
         }
-    }
+        Servers::Redlock(_) if config.replica_acks > 0 => {
+            return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));
+        }
+        Servers::Redlock(servers) => {
+            // A request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
+            let setup = Setup { has_batches: false, ..setup };
+            let server = |info| Ok(Server::new(Target::Server(Arc::new(client(info)?)), &setup));
+            let servers = servers.into_iter().map(server).collect::<Result<_, LockError>>()?;
+            Arc::new(Redlock::new(servers, setup.identity))
+        }
+    })
 }
 
 fn over_one(target: Target, setup: Setup) -> Arc<dyn Store> {
     Arc::new(RedisStore::new(Server::new(target, &setup), setup.identity))
 }
 
-impl Settings {
-    fn setup(&self) -> Setup {
-        Setup {
-            prefix: self.prefix.clone(),
-            connect_timeout: self.connect_timeout,
-            tls: Some(Arc::new(Tls::new(&self.certificates))),
-            has_batches: true,
-            credentials: self.credentials.clone(),
-            replica_acks: self.replica_acks,
-            checks: Checks::new(self.skipped_checks.clone()),
-            identity: Arc::new(Identity::new()),
-        }
+/// Also returns the certificates, as their files have them now.
+fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
+    config.check("Redis", &[Prefix, ConnectTimeout, Setting::Tls, Credentials, ReplicaAcks, SkipCheck], &[PoolSize])?;
+    let prefix = config.prefix().unwrap_or(PREFIX).to_owned();
+    if prefix.contains(['{', '}']) {
+        return Err(invalid(
+            "prefix",
+            "it must not contain braces, which mark the part of a name that decides on its slot",
+        ));
     }
-
-    fn at(&self, url: &str) -> Result<Arc<dyn Store>, LockError> {
-        if several::is_one(url) {
-            return self.over_several(&several::each_url(url)?);
-        }
-        match urls::check_scheme(url)?.strip_suffix("-cluster") {
-            Some(scheme) => {
-                let access = urls::cluster::access(url, scheme, &self.certificates, self.setup())?;
-                let identity = access.setup.identity.clone();
-                Ok(Arc::new(RedisStore::new(Cluster::new(access), identity)))
-            }
-            None => Ok(over_one(urls::target(url, &self.certificates)?, self.setup())),
-        }
-    }
-
-    fn over_several(&self, urls: &[String]) -> Result<Arc<dyn Store>, LockError> {
-        if self.replica_acks > 0 {
-            return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));
-        }
-        // A request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
-        let setup = Setup { has_batches: false, ..self.setup() };
-        let targets = several::targets(urls, &self.certificates)?;
-        let servers = targets.into_iter().map(|target| Server::new(target, &setup)).collect();
-        Ok(Arc::new(Redlock::new(servers, setup.identity)))
-    }
+    let tls = Arc::new(Tls::new(Trust::AuthorityAndName, &config.certificates, &[])?);
+    let certificates = tls.certificates();
+    let setup = Setup {
+        prefix,
+        connect_timeout: config.connect_timeout(),
+        tls: Some(tls),
+        has_batches: true,
+        credentials: config.credentials.clone(),
+        replica_acks: config.replica_acks,
+        checks: Checks::new(config.skipped_checks.clone()),
+        identity: Arc::new(Identity::new()),
+    };
+    Ok((setup, certificates))
 }

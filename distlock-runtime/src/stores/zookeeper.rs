@@ -16,8 +16,11 @@ use std::time::Duration;
 use self::connect::Ensemble;
 use self::layout::Layout;
 use self::service::ZooKeeper;
-use super::coordination::target::{Host, Parsed, Target, decoded};
-use super::coordination::{CoordinatedStore, Settings};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
+use super::config::StoreConfig;
+use super::coordination::CoordinatedStore;
+use super::net::target::{Parsed, Target};
+use super::net::url::{Host, decoded};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
@@ -28,11 +31,13 @@ const PORT: u16 = 2181;
 const SESSION_TIMEOUT: u64 = 40;
 
 /// Makes a store. Nothing is sent before the store is used.
-pub(crate) fn open(url: &str, settings: &Settings) -> Result<Arc<dyn Store>, LockError> {
-    Ok(Arc::new(CoordinatedStore::new(ZooKeeper::new(read(url, settings)?))))
+pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    config.check("ZooKeeper", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
+    Ok(Arc::new(CoordinatedStore::new(ZooKeeper::new(read(config)?))))
 }
 
-fn read(url: &str, settings: &Settings) -> Result<Ensemble, LockError> {
+fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
+    let url = config.url();
     let parsed = Parsed::new(url, &["session_timeout", "auth"])?;
     let is_tls = url.to_ascii_lowercase().starts_with("zookeepers:");
     if is_tls && !cfg!(feature = "zookeeper-tls") {
@@ -42,20 +47,24 @@ fn read(url: &str, settings: &Settings) -> Result<Ensemble, LockError> {
     if root.contains(',') {
         return Err(invalid("url", "write the path once, behind the last server: `h1,h2,h3/path`"));
     }
-    let layout = Layout::new(&decoded(root)?)?;
+    let layout = match config.prefix() {
+        None => Layout::new(&decoded(root)?)?,
+        Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,
+        Some(_) => return Err(invalid("url", "on ZooKeeper, `prefix` is the path; remove one of them")),
+    };
     let seconds = parsed.parameters.get("session_timeout").map(|text| text.trim_end_matches('s').parse().unwrap_or(0));
     let seconds = Some(seconds.unwrap_or(SESSION_TIMEOUT)).filter(|seconds| (6..=100_000).contains(seconds));
     let seconds = seconds.ok_or_else(|| invalid("url", "`session_timeout` must be from 6 to 100000 seconds"))?;
     let uses_sasl = match parsed.parameters.get("auth").map(String::as_str) {
         None | Some("digest") => false,
-        Some("sasl") if parsed.login.is_some() || settings.credentials.0.is_some() => true,
+        Some("sasl") if parsed.login.is_some() || config.credentials.0.is_some() => true,
         Some("sasl") => {
             return Err(invalid("url", "`auth=sasl` needs `user:password@`, or the `credentials` callback"));
         }
         Some(_) => return Err(invalid("url", "`auth` must be `digest` or `sasl`")),
     };
-    let target = Target::new("ZooKeeper", Host::list(hosts, PORT)?, is_tls, &parsed, settings)?;
-    if is_tls && target.certificates()?.roots.is_none() {
+    let target = Target::new("ZooKeeper", Host::list(hosts, PORT)?, is_tls.then_some(&[]), &parsed, config)?;
+    if is_tls && config.certificates.roots.is_none() {
         return Err(invalid(
             "url",
             "`zookeepers://` needs the server's authority; write `?cacert=`, or call `root_certificates`",
@@ -73,6 +82,8 @@ mod tests {
         for (url, expected) in [
             ("zookeeper://a", "ZooKeeper at a:2181 /distlock 40s"),
             ("ZooKeeper://a:1,b/shop/locks/?session_timeout=90s", "ZooKeeper at a:1,b:2181 /shop/locks 90s"),
+            ("zookeeper://a?prefix=shop:", "a:2181 /shop: "),
+            ("zookeeper://a/x?prefix=y", "remove one"),
             ("zookeeper://a/x//y", "the path"),
             ("zookeeper://a/..", "the path"),
             ("zookeeper://a/x,b/x", "behind the last server"),
@@ -82,7 +93,7 @@ mod tests {
             ("zookeeper://a?auth=kerberos", "`digest` or `sasl`"),
             ("zookeeper://a?cacert=Cargo.toml", "`zookeepers://`"),
         ] {
-            let read = read(url, &Settings::default());
+            let read = StoreConfig::of(url).and_then(|config| read(&config));
             let text = read.map(|it| format!("{} {} {:?}", it.target, it.layout.root, it.session_timeout));
             let text = text.unwrap_or_else(|error| error.to_string());
             assert!(text.contains(expected), "{url}: {text}");

@@ -1,10 +1,14 @@
 //! The builder's settings for its store.
 
 use std::error::Error;
+#[cfg(feature = "tls")]
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockManagerBuilder;
+#[cfg(feature = "tls")]
+use crate::stores::Pem;
 use crate::stores::{Credentials, CredentialsProvider, ServerCheck};
 #[cfg(doc)]
 use crate::{LockError, LockManager};
@@ -13,7 +17,7 @@ impl LockManagerBuilder {
     /// Sets how the keys in Redis or etcd begin. Default: `lock:`. In Redis, the lock `order:42` then is the key `lock:{order:42}`, and braces
     /// aren't allowed. Services that share a server need different prefixes, or they share their locks.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.settings.prefix = prefix.into();
+        self.given.prefix = Some(prefix.into());
         self
     }
 
@@ -21,13 +25,13 @@ impl LockManagerBuilder {
     /// their locks. [`LockManager::migrate`] creates the schema, if there is none. Needs the Cargo feature `postgres`.
     #[cfg(feature = "postgres")]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
-        self.settings.schema = Some(schema.into());
+        self.given.schema = Some(schema.into());
         self
     }
 
     /// Sets how long to wait for each answer while connecting. Default: the `connect_timeout` of a PostgreSQL URL, or 3 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.connect_timeout = Some(timeout);
+        self.given.connect_timeout = Some(timeout);
         self
     }
 
@@ -39,7 +43,7 @@ impl LockManagerBuilder {
     /// closed. If the server refuses a further connection, requests queue for the open ones.
     #[cfg(feature = "postgres")]
     pub fn pool_size(mut self, connections: usize) -> Self {
-        self.settings.pool_size = Some(connections);
+        self.given.pool_size = Some(connections);
         self
     }
 
@@ -68,7 +72,7 @@ impl LockManagerBuilder {
     where
         F: Future<Output = Result<Credentials, Box<dyn Error + Send + Sync>>> + Send + 'static,
     {
-        self.settings.credentials = CredentialsProvider(Some(Arc::new(move || Box::pin(callback()))));
+        self.store.credentials = CredentialsProvider(Some(Arc::new(move || Box::pin(callback()))));
         self
     }
 
@@ -94,7 +98,7 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "tls")]
     pub fn root_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.settings.certificates.roots = Some(pem.into());
+        self.given.cacert = Some(Pem::text("root_certificates", pem.into()));
         self
     }
 
@@ -122,7 +126,24 @@ impl LockManagerBuilder {
     /// ```
     #[cfg(feature = "tls")]
     pub fn client_certificate(mut self, certificate_pem: impl Into<Vec<u8>>, key_pem: impl Into<Vec<u8>>) -> Self {
-        self.settings.certificates.client = Some((certificate_pem.into(), key_pem.into()));
+        self.given.cert = Some(Pem::text("client_certificate", certificate_pem.into()));
+        self.given.cert_key = Some(Pem::text("client_certificate", key_pem.into()));
+        self
+    }
+
+    /// Does the same as [`root_certificates`](Self::root_certificates) with a file of up to 4 MiB. Each new connection reads it again, so you
+    /// can rotate it. While it can't be used, the old certificates stay.
+    #[cfg(feature = "tls")]
+    pub fn root_certificates_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.given.cacert = Some(Pem::file("root_certificates", "root_certificates", path));
+        self
+    }
+
+    /// Does the same as [`client_certificate`](Self::client_certificate) with files, which you can rotate in the same way.
+    #[cfg(feature = "tls")]
+    pub fn client_certificate_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.given.cert = Some(Pem::file("client_certificate", "client_certificate", certificate));
+        self.given.cert_key = Some(Pem::file("client_key", "client_key", key));
         self
     }
 
@@ -153,7 +174,7 @@ impl LockManagerBuilder {
     /// # Ok(()) }
     /// ```
     pub fn replica_acks(mut self, replicas: u32) -> Self {
-        self.settings.replica_acks = replicas;
+        self.given.replica_acks = Some(replicas);
         self
     }
 
@@ -168,7 +189,7 @@ impl LockManagerBuilder {
     /// let builder = LockManager::builder().url("redis://127.0.0.1").skip_check(ServerCheck::Persistence);
     /// ```
     pub fn skip_check(mut self, check: ServerCheck) -> Self {
-        self.settings.skipped_checks.push(check);
+        self.store.skipped_checks.push(check);
         self
     }
 }

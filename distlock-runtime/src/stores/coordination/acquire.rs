@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::attempt::{Outcome, Stay};
+use super::attempt::{OnRefusal, Outcome};
 use super::{CoordinatedStore, Entry, Reply, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 
@@ -73,7 +73,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn undo(&self, lock: &Lock<'_>, reserves: bool) -> Reply<()> {
         let lock = &Lock { save: None, ..*lock };
         let node = self.registry.get(lock).and_then(|record| record.node).filter(|_| reserves);
-        if let (Some(node), Stay::Reserving(entry)) = (node, stay(lock)) {
+        if let (Some(node), OnRefusal::Reserving(entry)) = (node, stay(lock)) {
             self.registry.change(lock, |record| record.is_granted = false);
             if let Some(node) = self.service.update(lock, &node, &entry).await? {
                 self.registry.change(lock, |record| record.wrote(node));
@@ -84,7 +84,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-fn stay(lock: &Lock<'_>) -> Stay {
+fn stay(lock: &Lock<'_>) -> OnRefusal {
     let ttl = lock.next_try.filter(|pause| !pause.is_zero()).map(|pause| pause.min(LONGEST_RESERVATION) + DELAY);
-    ttl.map_or(Stay::Never, |ttl| Stay::Reserving(Entry::waiting(lock, ttl, ttl)))
+    ttl.map_or(OnRefusal::Never, |ttl| OnRefusal::Reserving(Entry::waiting(lock, ttl, ttl)))
 }

@@ -13,7 +13,7 @@ use crate::store::{Lock, Refusal, StoreError};
 pub(super) const ROUNDS: usize = 12;
 
 /// What a caller leaves in the queue if it is refused.
-pub(super) enum Stay {
+pub(super) enum OnRefusal {
     Never,
     /// A reservation, if callers of another mode share the lock.
     Reserving(Entry),
@@ -42,16 +42,16 @@ impl<S: Service> CoordinatedStore<S> {
     /// # Cancel safety
     ///
     /// The registry knows what a dropped attempt may have left.
-    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &Stay) -> Reply<Outcome> {
+    pub(super) async fn attempt(&self, lock: &Lock<'_>, stay: &OnRefusal) -> Reply<Outcome> {
         let lock = &Lock { save: None, ..*lock };
         let (attempt, known) = self.registry.begin(lock);
-        let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, Stay::Waiting(_));
+        let is_new = known.node.is_none() && known.doubt.is_none() && !matches!(stay, OnRefusal::Waiting(_));
         let outcome = self.decide(lock, stay, is_new).await;
         self.registry.end(attempt);
         outcome
     }
 
-    async fn decide(&self, lock: &Lock<'_>, stay: &Stay, is_new: bool) -> Reply<Outcome> {
+    async fn decide(&self, lock: &Lock<'_>, stay: &OnRefusal, is_new: bool) -> Reply<Outcome> {
         let holding = Entry::holding(lock);
         let view = if is_new {
             match self.create(lock, self.service.create_first(lock, &holding)).await? {
@@ -69,7 +69,7 @@ impl<S: Service> CoordinatedStore<S> {
         if let Step::End(outcome) = step { Ok(outcome) } else { Err(races()) }
     }
 
-    async fn step(&self, lock: &Lock<'_>, stay: &Stay, mut view: View, is_fresh: bool) -> Reply<Step> {
+    async fn step(&self, lock: &Lock<'_>, stay: &OnRefusal, mut view: View, is_fresh: bool) -> Reply<Step> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
         let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
         let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
@@ -93,8 +93,10 @@ impl<S: Service> CoordinatedStore<S> {
             |(entry, left): &(&Entry, Duration)| if entry.ttl.is_zero() { *left } else { (entry.ttl / 3).min(*left) };
         let refused = Outcome::Refused { refusal, recheck: entries.iter().map(recheck).min().unwrap_or_default() };
         match stay {
-            Stay::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
-            Stay::Reserving(entry) if rules::is_shared_by_others(ahead.iter().map(|node| &node.entry), lock.mode) => {
+            OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
+            OnRefusal::Reserving(entry)
+                if rules::is_shared_by_others(ahead.iter().map(|node| &node.entry), lock.mode) =>
+            {
                 self.stay(lock, own, entry, &view, refused).await
             }
             _ => self.leave(lock, own, refused).await,

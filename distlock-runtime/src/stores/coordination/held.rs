@@ -2,7 +2,7 @@
 
 use futures_util::future::try_join_all;
 
-use super::attempt::{Outcome, ROUNDS, Stay, races};
+use super::attempt::{OnRefusal, Outcome, ROUNDS, races};
 use super::registry::Record;
 use super::{CoordinatedStore, Node, Reply, Service};
 use crate::clock::Time;
@@ -119,7 +119,7 @@ impl<S: Service> CoordinatedStore<S> {
             return Ok(false);
         }
         try_join_all(view.nodes.iter().map(|node| self.service.remove(plain, node))).await?;
-        let is_ours = matches!(self.attempt(plain, &Stay::Never).await?, Outcome::Granted { .. });
+        let is_ours = matches!(self.attempt(plain, &OnRefusal::Never).await?, Outcome::Granted { .. });
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 

@@ -1,26 +1,26 @@
 //! Waiting for a lock. A watch wakes the caller, which otherwise only keeps its node in the queue alive. Without a queue, it has no node.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::select;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::attempt::{Outcome, Stay};
+use super::attempt::{OnRefusal, Outcome};
 use super::{CoordinatedStore, Entry, Reply, Service};
-use crate::store::{Acquired, Lock, OnWaitEvent, WaitEvent};
-use crate::stores::pace::patience;
+use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
+use crate::stores::wait::ask_until_granted;
+use crate::stores::wait::pace::waiter_timeout;
 
 /// The ttl of a waiter's node. Those behind it don't wait for that: they evict it when it misses its turn.
 const SHORTEST_TTL: u64 = 21;
 
 /// The ttl is a second for this many waiters, which bounds their writes to three times as many a second.
 const WAITERS_PER_SECOND: u64 = 150;
-
-/// The pause after a transient error, in milliseconds.
-const AFTER_ERROR: std::ops::Range<u64> = 50..150;
 
 /// The pause in which the callers of other processes can take a lock without a queue, in milliseconds.
 const FOR_OTHERS: std::ops::Range<u64> = 25..75;
@@ -45,34 +45,26 @@ impl<S: Service> CoordinatedStore<S> {
                 wakeup.notify_one();
             }
         };
-        select(pin!(self.ask_until_granted(lock, &wakeup, report)), pin!(watching)).await.factor_first().0
+        let pause = |refusal: Refusal, recheck: Duration| {
+            let pause = if S::HAS_QUEUE { recheck.min(self.until_heartbeat(lock)) } else { refusal.remaining };
+            timeout(pause.min(LONGEST_PAUSE), wakeup.notified()).map(drop)
+        };
+        let asking = ask_until_granted(report, || self.ask_in_queue(lock), pause, pending);
+        select(pin!(asking), pin!(watching)).await.factor_first().0
     }
 
-    async fn ask_until_granted(&self, lock: &Lock<'_>, wakeup: &Notify, report: OnWaitEvent<'_>) -> Reply<Acquired> {
-        loop {
-            let ttl = Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
-            let stay =
-                if S::HAS_QUEUE { Stay::Waiting(Entry::waiting(lock, ttl, patience(lock))) } else { Stay::Never };
-            report(WaitEvent::Asking);
-            // In a box, the request takes no memory while the waiter is idle.
-            let answer = match Box::pin(self.attempt(lock, &stay)).await {
-                // Without a queue, nobody can tell whether others wait.
-                Ok(Outcome::Granted { contended }) => self.granted(Some(lock), contended || !S::HAS_QUEUE).await,
-                Ok(Outcome::Done(result)) => Ok(Acquired::Done(result)),
-                Ok(Outcome::Refused { refusal, recheck }) => {
-                    report(WaitEvent::Refused(&refusal));
-                    let pause = if S::HAS_QUEUE { recheck.min(self.until_heartbeat(lock)) } else { refusal.remaining };
-                    let _ = timeout(pause.min(LONGEST_PAUSE), wakeup.notified()).await;
-                    continue;
-                }
-                Err(error) => Err(error),
-            };
-            match answer {
-                Err(error) if error.is_transient() => report(WaitEvent::Failed(&error)),
-                last => return last,
+    /// With a refusal, this also returns when to ask again.
+    async fn ask_in_queue(&self, lock: &Lock<'_>) -> Reply<(Acquired, Duration)> {
+        let ttl = Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
+        let entry = || OnRefusal::Waiting(Entry::waiting(lock, ttl, waiter_timeout(lock)));
+        Ok(match self.attempt(lock, &if S::HAS_QUEUE { entry() } else { OnRefusal::Never }).await? {
+            // Without a queue, nobody can tell whether others wait.
+            Outcome::Granted { contended } => {
+                (self.granted(Some(lock), contended || !S::HAS_QUEUE).await?, Duration::ZERO)
             }
-            sleep(Duration::from_millis(fastrand::u64(AFTER_ERROR))).await;
-        }
+            Outcome::Done(result) => (Acquired::Done(result), Duration::ZERO),
+            Outcome::Refused { refusal, recheck } => (Acquired::Refused(refusal), recheck),
+        })
     }
 
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {

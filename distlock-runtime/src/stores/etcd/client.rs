@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::http2::{self, Http2, UNPROCESSED, read_into};
-use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
-use crate::stores::coordination::target::Target;
+use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
+use crate::stores::net::link::{Attempt, Connection, Link, Task};
+use crate::stores::net::target::Target;
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
@@ -45,7 +45,7 @@ pub(super) struct Member {
 /// Why a request has no answer to decode.
 enum Failure {
     Status { code: u8, message: String },
-    Broken(String),
+    Broken(Broken),
 }
 
 impl Client {
@@ -80,7 +80,7 @@ impl Client {
                 logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
                 answer = connection.within(time, member.call(path, body.clone())).await?;
             }
-            let is_unprocessed = matches!(&answer, Err(Failure::Broken(why)) if why == UNPROCESSED);
+            let is_unprocessed = matches!(&answer, Err(Failure::Broken(Broken { is_unprocessed: true, .. })));
             let answer = answer.map_err(|failure| failure.explain(&member.name));
             if answer.as_ref().is_err_and(StoreError::is_unanswered) {
                 // The member may have lost its quorum.
@@ -115,14 +115,16 @@ impl Client {
 
 async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<AtomicUsize>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
-    let greet = async |http, name| {
+    let greet = async |stream: Stream| {
+        let name = stream.peer.name.clone();
+        let (http, driver) = Http2::open(stream).await?;
         let member = Member { http, name, token: Mutex::default() };
         member.log_in(&target).await?;
         // Only a member with a quorum answers this.
         member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;
-        Ok(member)
+        Ok((member, driver))
     };
-    match http2::connect(&target, &next_host, greet).await {
+    match target.connect(&next_host, greet).await {
         Ok((member, driver)) => {
             let (name, _task) = (member.name.clone(), Task::of(&driver));
             attempt.serve(Connection::new(member, name), driver).await;
@@ -166,7 +168,9 @@ impl Member {
             }
             None => None,
         }
-        .ok_or_else(|| Failure::Broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status)))
+        .ok_or_else(|| {
+            Failure::Broken(broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status)))
+        })
     }
 }
 
@@ -204,7 +208,9 @@ impl Failure {
 
     fn explain(self, name: &str) -> StoreError {
         let (code, message) = match self {
-            Failure::Broken(why) => return StoreError::interrupted(format!("the connection to {name} broke ({why})")),
+            Failure::Broken(Broken { why, .. }) => {
+                return StoreError::interrupted(format!("the connection to {name} broke ({why})"));
+            }
             Failure::Status { code, message } => (code, message),
         };
         let text = format!("{name} answered: {message}");
@@ -232,10 +238,10 @@ impl Failure {
     /// Explains a failure of the first requests. With TLS 1.3, a refused client certificate shows only then.
     fn explain_greeting(self, name: &str) -> StoreError {
         match self {
-            Failure::Broken(why) if why.contains("ertificate") => {
+            Failure::Broken(Broken { why, .. }) if why.contains("ertificate") => {
                 StoreError::permanent(format!("{name} refused our client certificate, or wants one ({why})"))
             }
-            Failure::Broken(why) => StoreError::transient(format!(
+            Failure::Broken(Broken { why, .. }) => StoreError::transient(format!(
                 "{name} closed the connection ({why}); check whether it expects TLS, or a client certificate from another authority"
             )),
             status @ Failure::Status { .. } => status.explain(name),

@@ -63,7 +63,7 @@ impl Leases {
         let now = Time::now();
         let class = (seconds(ttl), is_result || seconds(ttl) > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
-        let most_keys = if self.client.target.has_identity() { MOST_CHECKED_KEYS } else { MOST_KEYS };
+        let most_keys = if self.client.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
         let is_usable = |shared: &&mut Shared| {
             let age = now.saturating_since(shared.asked);
             let works = shared.grant.0.borrow().as_ref().map_or(age < SLOW_GRANT, Result::is_ok);

@@ -19,11 +19,11 @@ use super::sender::Kind;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::http2::STREAM_WINDOW;
-use crate::stores::coordination::link::IoThread;
-use crate::stores::coordination::target::Target;
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, Stored, View};
 use crate::stores::downloads::Downloads;
+use crate::stores::net::http2::STREAM_WINDOW;
+use crate::stores::net::link::IoThread;
+use crate::stores::net::target::Target;
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 

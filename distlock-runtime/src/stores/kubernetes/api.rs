@@ -13,14 +13,15 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Cluster;
+use super::client::Client;
 use super::throttle::Throttle;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::http2::{self, Http2, Response, UNPROCESSED, read_into};
-use crate::stores::coordination::link::{Attempt, Connection, IoThread, Link, Task};
-use crate::stores::coordination::target::Target;
+use crate::stores::net::http2::{Broken, Response, Stream};
+use crate::stores::net::link::{Attempt, Connection, IoThread, Link, Task};
+use crate::stores::net::target::Target;
 
 /// The kubelet replaces a token long before it expires.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
@@ -35,10 +36,12 @@ const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our reque
 
 pub(super) struct Api {
     pub(super) target: Arc<Target>,
+    base_path: String,
     pub(super) namespace: String,
+    pub(super) prefix: String,
     token_file: Option<PathBuf>,
     token: Mutex<Option<(String, Time)>>,
-    link: Link<Http2>,
+    link: Link<Client>,
     throttle: Throttle,
     next_host: Arc<AtomicUsize>,
     thread: IoThread,
@@ -72,11 +75,13 @@ impl Call {
 }
 
 impl Api {
-    pub(super) fn new(Cluster { target, namespace, token_file }: Cluster) -> Result<Api, LockError> {
+    pub(super) fn new(Cluster { target, base_path, namespace, prefix, token_file }: Cluster) -> Result<Api, LockError> {
         let (thread, (token, next_host, throttle)) = (IoThread::start("distlock-kubernetes")?, Default::default());
         Ok(Api {
             target: Arc::new(target),
+            base_path,
             namespace,
+            prefix,
             token_file,
             token,
             link: Link::new(),
@@ -105,20 +110,12 @@ impl Api {
     pub(super) async fn watch(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get(|attempt| self.begin(attempt)).await.ok()?;
-        let _counted = connection.client.admit_watch()?;
         // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.
         let path = self.path(&format!("?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"));
         let request = self.request(&connection.client, &Method::GET, &path, time).await.ok()?;
-        let (response, _open) = connection.client.send(request, Bytes::new(), true).await.ok()?;
-        let (head, mut events) = response.await.ok()?.into_parts();
-        self.throttle.note(head.status, &head.headers);
-        while head.status.is_success() {
-            wakeup.notify_one();
-            if !read_into(&mut events, &mut Vec::new()).await.ok()? {
-                break;
-            }
-        }
-        Some(head.status)
+        let (status, headers) = connection.client.watch(request, || wakeup.notify_one()).await?;
+        self.throttle.note(status, &headers);
+        Some(status)
     }
 
     fn path(&self, rest: &str) -> String {
@@ -163,12 +160,12 @@ impl Api {
                     self.throttle.note(response.status, &response.headers);
                     response.status == StatusCode::TOO_MANY_REQUESTS
                 }
-                Err(why) => why == UNPROCESSED,
+                Err(broken) => broken.is_unprocessed,
             };
             time = deadline.saturating_since(Time::now());
             if !may_repeat || time < SHORTEST_REPEAT {
-                let broke = |why| format!("the connection to {} broke ({why})", connection.name);
-                return response.map_err(|why| StoreError::interrupted(broke(why)));
+                let broke = |Broken { why, .. }| format!("the connection to {} broke ({why})", connection.name);
+                return response.map_err(|broken| StoreError::interrupted(broke(broken)));
             }
         }
     }
@@ -188,9 +185,9 @@ impl Api {
         Ok(pause)
     }
 
-    async fn request(&self, http: &Http2, method: &Method, path: &str, time: Duration) -> Reply<Builder> {
+    async fn request(&self, http: &Client, method: &Method, path: &str, time: Duration) -> Reply<Builder> {
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = http.request(method.clone(), path).header("content-type", kind);
+        let request = http.request(method.clone(), &format!("{}{path}", self.base_path)).header("content-type", kind);
         Ok(match self.token(time).await? {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
             None => request,
@@ -229,14 +226,18 @@ impl Api {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(&self, attempt: Attempt<Http2>) {
+    fn begin(&self, attempt: Attempt<Client>) {
         self.thread.runtime.spawn(connect(attempt, self.target.clone(), self.next_host.clone()));
     }
 }
 
 /// The TLS handshake shows that a server is alive.
-async fn connect(attempt: Attempt<Http2>, target: Arc<Target>, next_host: Arc<AtomicUsize>) {
-    match http2::connect(&target, &next_host, async |http, name| Ok(Connection::new(http, name))).await {
+async fn connect(attempt: Attempt<Client>, target: Arc<Target>, next_host: Arc<AtomicUsize>) {
+    let greet = async |stream: Stream| {
+        let name = stream.peer.name.clone();
+        Client::open(stream, &target).await.map(|(client, driver)| (Connection::new(client, name), driver))
+    };
+    match target.connect(&next_host, greet).await {
         Ok((connection, driver)) => {
             let _task = Task::of(&driver);
             attempt.serve(connection, driver).await;

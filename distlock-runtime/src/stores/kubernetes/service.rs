@@ -44,8 +44,14 @@ impl Kubernetes {
         self.0.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
     }
 
+    fn key(&self, lock: &Lock<'_>) -> String {
+        format!("{}{}", self.0.prefix, lock.key)
+    }
+
     async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
-        self.0.call(&format!("/{}", lease::name(lock.key)), Call::get(lock.timeout).of_holder(lock.is_of_holder)).await
+        self.0
+            .call(&format!("/{}", lease::name(&self.key(lock))), Call::get(lock.timeout).of_holder(lock.is_of_holder))
+            .await
     }
 
     /// Deletes the Leases that crashed holders have left, and the free ones whose results have expired.
@@ -125,9 +131,9 @@ impl Service for Kubernetes {
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        self.1.check(&self.0, &lease::name(lock.key)).await?;
+        self.1.check(&self.0, &lease::name(&self.key(lock))).await?;
         if !lock.asked_before
-            && let Some(mut view) = self.create(&lease::created(lock.key, entry), lock.timeout).await?
+            && let Some(mut view) = self.create(&lease::created(&self.key(lock), entry), lock.timeout).await?
             && let Some(node) = view.nodes.pop()
         {
             return Ok(First::Created(node));
@@ -138,10 +144,10 @@ impl Service for Kubernetes {
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let written = match &seen.container {
             Some(Container { version, transitions }) => {
-                let patch = lease::held(lock.key, entry, version, Some(transitions + 1));
-                self.patch(&lease::name(lock.key), &patch, lock.timeout).await?
+                let patch = lease::held(&self.key(lock), entry, version, Some(transitions + 1));
+                self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout).await?
             }
-            None => self.create(&lease::created(lock.key, entry), lock.timeout).await?,
+            None => self.create(&lease::created(&self.key(lock), entry), lock.timeout).await?,
         };
         match written {
             Some(view) => Ok((true, view)),
@@ -150,7 +156,7 @@ impl Service for Kubernetes {
     }
 
     async fn update(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<Option<Node>> {
-        let patch = lease::saving(lease::held(lock.key, entry, &node.version, None), lock.save);
+        let patch = lease::saving(lease::held(&self.key(lock), entry, &node.version, None), lock.save);
         let call = change(Method::PATCH, &patch, lock, node);
         Ok(self.view(&format!("/{}", node.name), call).await?.and_then(|mut view| view.nodes.pop()))
     }
@@ -169,7 +175,7 @@ impl Service for Kubernetes {
         let Some(Found { object, .. }) = found else { return Ok(false) };
         let patch = lease::without_result(&lease::version(&object)?);
         let changed = || StoreError::transient("the Lease has changed meanwhile");
-        self.patch(&lease::name(lock.key), &patch, lock.timeout).await?.map(|_| true).ok_or_else(changed)
+        self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout).await?.map(|_| true).ok_or_else(changed)
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
@@ -202,7 +208,7 @@ impl Service for Kubernetes {
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|Found { object, date }| {
-            let key = lease::key(object)?.to_owned();
+            let key = lease::key(object)?.strip_prefix(&self.0.prefix)?.to_owned();
             Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
@@ -219,7 +225,7 @@ impl Service for Kubernetes {
     /// Without a watch, the caller reads at the interval of client-go.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let begin = Time::now();
-        let status = self.0.watch(&lease::name(lock.key), wakeup, lock.timeout).await;
+        let status = self.0.watch(&lease::name(&self.key(lock)), wakeup, lock.timeout).await;
         let polls = if status == Some(StatusCode::FORBIDDEN) { POLLS_WITHOUT_RIGHT } else { 0 };
         for _ in 0..polls {
             sleep(POLL).await;

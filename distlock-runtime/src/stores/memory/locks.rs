@@ -9,7 +9,7 @@ use futures_util::task::AtomicWaker;
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros, wall_time};
 use crate::store::{self, Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Save, StoreError, Waiter};
-use crate::stores::pace::patience;
+use crate::stores::wait::pace::waiter_timeout;
 
 /// A caller that tries again after a pause keeps its place in the queue for at most this time.
 const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ impl Locks {
             return (Acquired::Done(result), self.remove(lock, now));
         }
         let state = self.state(lock.key, now);
-        keep(&mut state.queue, lock, now.saturating_add(patience(lock)), Arc::downgrade(waker));
+        keep(&mut state.queue, lock, now.saturating_add(waiter_timeout(lock)), Arc::downgrade(waker));
         if let Some(refusal) = state.refusal(lock, now) {
             return (Acquired::Refused(refusal), Wakers::new());
         }

@@ -12,7 +12,7 @@ use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
 use super::target::Target;
 use crate::store::{Finding, Severity, StoreError};
-use crate::stores::tls::Trust;
+use crate::stores::net::tls::Trust;
 
 /// As `server_version_num`.
 const OLDEST: i32 = 120_000;
@@ -114,10 +114,10 @@ fn vacuum(settings: &Answered<'_>) -> Result<Finding, StoreError> {
 }
 
 fn transport(target: &Target) -> Finding {
-    let is_verified = target.tls.mode == SslMode::Require && !matches!(target.tls.trust, Trust::Anybody);
+    let is_verified = target.config.get_ssl_mode() == SslMode::Require && !matches!(target.tls.trust, Trust::Anybody);
     let hosts = target.hosts.iter().map(|host| host.address.as_str());
     let finding = Finding::of_transport(is_verified, hosts, "write `sslmode=verify-full` in the URL");
-    if finding.severity == Severity::Ok || target.tls.mode == SslMode::Disable {
+    if finding.severity == Severity::Ok || target.config.get_ssl_mode() == SslMode::Disable {
         return finding;
     }
     Finding { found: "TLS is optional, or the server's certificate isn't verified".to_owned(), ..finding }

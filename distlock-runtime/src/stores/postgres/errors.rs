@@ -6,7 +6,7 @@ use tokio_postgres::Error;
 use tokio_postgres::error::{DbError, SqlState};
 
 use crate::store::{Cause, StoreError};
-use crate::stores::certificates;
+use crate::stores::net::certificates;
 
 /// Explains the error of a request that was sent.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {

@@ -11,7 +11,7 @@ use tracing::info;
 use super::errors::is_connection_limit;
 use super::pools::{Pools, Purpose};
 use crate::store::StoreError;
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::wakeups::Wakeups;
 
 /// After how many seconds the connection is tested again.
 const TEST: u32 = 30;

@@ -19,7 +19,7 @@ use super::pool::{Open, Pool, Pooled};
 use super::queries::Query;
 use super::target::Target;
 use crate::store::StoreError;
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::wakeups::Wakeups;
 use crate::task;
 
 /// For how long a pool doesn't grow after the server's limit was reached.

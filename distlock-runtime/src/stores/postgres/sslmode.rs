@@ -1,86 +1,59 @@
 //! What `sslmode` and the certificates ask for.
 
 use tokio_postgres::config::SslMode;
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::url::{Parameters, bad};
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::certificates::Certificates;
-use crate::stores::tls::{Trust, config};
+use crate::stores::net::certificates::{Certificates, Pem};
+use crate::stores::net::tls::{Tls, Trust};
 
-pub(super) struct Tls {
-    pub(super) mode: SslMode,
-    pub(super) trust: Trust,
-    /// Those of the builder. The files replace them.
-    certificates: Certificates,
-    root_file: Option<String>,
-    client_files: Option<(String, String)>,
-    /// Only if there are no files.
-    cached: Option<MakeRustlsConnect>,
-}
-
-impl Tls {
-    pub(super) fn new(parameters: &Parameters, certificates: &Certificates) -> Result<Tls, LockError> {
-        let name = mode_name(parameters, certificates)?;
-        let mode = match name.as_str() {
-            "disable" => SslMode::Disable,
-            "allow" | "prefer" => SslMode::Prefer,
-            "require" | "verify-ca" | "verify-full" => SslMode::Require,
-            _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
-        };
-        // The variables replace nothing of the builder, and count only where TLS is enforced.
-        let file = |name, may_default| {
-            if may_default { parameters.get(name) } else { parameters.in_url(name) }.map(str::to_owned)
-        };
-        let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
-        let client_files = match ["sslcert", "sslkey"]
-            .map(|name| file(name, mode == SslMode::Require && certificates.client.is_none()))
-        {
+/// The files replace the builder's `certificates`.
+pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Result<(SslMode, Tls), LockError> {
+    let name = mode_name(parameters, certificates)?;
+    let mode = match name.as_str() {
+        "disable" => SslMode::Disable,
+        "allow" | "prefer" => SslMode::Prefer,
+        "require" | "verify-ca" | "verify-full" => SslMode::Require,
+        _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
+    };
+    // The variables replace nothing of the builder, and count only where TLS is enforced.
+    let file =
+        |name, may_default| if may_default { parameters.get(name) } else { parameters.in_url(name) }.map(str::to_owned);
+    let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
+    let client_files =
+        match ["sslcert", "sslkey"].map(|name| file(name, mode == SslMode::Require && certificates.client.is_none())) {
             [Some(certificate), Some(key)] => Some((certificate, key)),
             _ if parameters.in_url("sslcert").or(parameters.in_url("sslkey")).is_none() => None,
             _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
         };
-        let is_system = root.as_deref() == Some("system");
-        if is_system && mode != SslMode::Require {
-            return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
-        }
-        let has_roots = root.is_some() || certificates.roots.is_some();
-        // A public authority signs for anybody, so its signature proves nothing without the name.
-        let trust = if is_system || name == "verify-full" || name == "verify-ca" && !has_roots {
-            Trust::AuthorityAndName
-        } else if has_roots {
-            Trust::Authority
-        } else {
-            Trust::Anybody
-        };
-        let root_file = root.filter(|_| !is_system);
-        let mut tls = Tls { mode, trust, certificates: certificates.clone(), root_file, client_files, cached: None };
-        if is_system {
-            tls.certificates.roots = None;
-        }
-        tls.cached = Some(tls.connector()?).filter(|_| tls.root_file.is_none() && tls.client_files.is_none());
-        Ok(tls)
+    let is_system = root.as_deref() == Some("system");
+    if is_system && mode != SslMode::Require {
+        return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
     }
-
-    /// Reads the files again, since they may have been rotated.
-    pub(super) fn connector(&self) -> Result<MakeRustlsConnect, LockError> {
-        if let Some(cached) = &self.cached {
-            return Ok(cached.clone());
-        }
-        let mut certificates = self.certificates.clone();
-        if let Some(path) = &self.root_file {
-            certificates.roots = Some(read("sslrootcert", path)?);
-        }
-        if let Some((certificate, key)) = &self.client_files {
-            certificates.client = Some((read("sslcert", certificate)?, read("sslkey", key)?));
-        }
-        if self.mode == SslMode::Disable {
-            certificates.none_for("the URL has `sslmode=disable`")?;
-        }
-        // `sslnegotiation=direct` needs the protocol.
-        config(self.trust, &certificates, b"postgresql").map(MakeRustlsConnect::new)
+    let has_roots = root.is_some() || certificates.roots.is_some();
+    // A public authority signs for anybody, so its signature proves nothing without the name.
+    let trust = if is_system || name == "verify-full" || name == "verify-ca" && !has_roots {
+        Trust::AuthorityAndName
+    } else if has_roots {
+        Trust::Authority
+    } else {
+        Trust::Anybody
+    };
+    let mut certificates = certificates.clone();
+    if let Some(path) = root {
+        certificates.roots = (!is_system).then(|| Pem::file("url", "sslrootcert", path));
     }
+    if let Some((certificate, key)) = client_files {
+        certificates.client = Some((Pem::file("url", "sslcert", certificate), Pem::file("url", "sslkey", key)));
+    }
+    if mode == SslMode::Disable {
+        certificates.none_for("the URL has `sslmode=disable`")?;
+    }
+    // `sslnegotiation=direct` needs the protocol.
+    let tls = Tls::new(trust, &certificates, &["postgresql"])?;
+    tls.config()?;
+    Ok((mode, tls))
 }
 
 /// Certificates and `ssl=true` ask for TLS. `PGSSLMODE` can only add to that.
@@ -103,8 +76,4 @@ fn mode_name(parameters: &Parameters, certificates: &Certificates) -> Result<Str
     } else {
         name
     })
-}
-
-fn read(parameter: &str, path: &str) -> Result<Vec<u8>, LockError> {
-    std::fs::read(path).map_err(|error| bad(parameter, &format!("a readable file: {error}")))
 }

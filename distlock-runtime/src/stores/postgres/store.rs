@@ -28,10 +28,10 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
 };
-use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::notes::Notes;
-use crate::stores::pace::patience;
-use crate::stores::waiting::{Reply, Waiters};
+use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::pace::waiter_timeout;
+use crate::stores::wait::waiters::{Reply, Waiters};
 use crate::{FencingToken, task};
 
 /// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of a second for its request.
@@ -125,7 +125,8 @@ impl PostgresStore {
         let keys: Vec<&str> = locks.iter().map(|lock| lock.key).collect();
         let tokens: Vec<&str> = locks.iter().map(|lock| lock.token).collect();
         let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
-        let patience = if waits { patience(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
+        let patience =
+            if waits { waiter_timeout(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
         let (owner, mode, ttl, patience) =
             (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl), millis(patience));
         let values: [&(dyn ToSql + Sync); 8] = [&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
@@ -188,7 +189,7 @@ impl SendHeartbeats for PostgresStore {
         let (keys, tokens): (Vec<_>, Vec<_>) = locks.iter().map(|lock| (lock.key, lock.token)).unzip();
         let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
         let Some(first) = locks.first() else { return Ok(Obstacles::new()) };
-        let (keep, mut obstacles) = (millis(patience(first) + extra), HashMap::new());
+        let (keep, mut obstacles) = (millis(waiter_timeout(first) + extra), HashMap::new());
         for row in self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &keep], first.timeout).await? {
             let row = Answered(Some(&row));
             let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));

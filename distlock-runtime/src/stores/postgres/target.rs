@@ -7,13 +7,14 @@ use std::time::Duration;
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
-use super::Settings;
 use super::connection::Health;
-use super::sslmode::Tls;
+use super::sslmode;
 use super::url::{Parameters, bad};
 use crate::LockError;
-use crate::stores::url::ENCODE;
-use crate::stores::{CONNECT_TIMEOUT, CredentialsProvider};
+use crate::stores::CredentialsProvider;
+use crate::stores::config::{CONNECT_TIMEOUT, StoreConfig};
+use crate::stores::net::tls::Tls;
+use crate::stores::net::url::ENCODE;
 
 pub(super) struct Target {
     pub(super) hosts: Vec<Host>,
@@ -36,14 +37,15 @@ pub(super) struct Host {
 }
 
 impl Target {
-    pub(super) fn new(parameters: &Parameters, settings: &Settings<'_>) -> Result<Target, LockError> {
+    pub(super) fn new(parameters: &Parameters, settings: &StoreConfig) -> Result<Target, LockError> {
         let seconds = parameters.get("connect_timeout").map_or(Ok(0), |text| text.trim().parse::<i64>());
         let seconds = seconds.map_err(|_| bad("connect_timeout", "a number of seconds"))?;
         // For libpq, zero means no limit. A connection that hangs would then block its pool.
         let of_url = (seconds > 0).then(|| Duration::from_secs(seconds.unsigned_abs()));
         let connect_timeout = settings.connect_timeout.or(of_url).unwrap_or(CONNECT_TIMEOUT);
-        let (tls, mut config) = (Tls::new(parameters, settings.certificates)?, login(parameters)?);
-        config.ssl_mode(tls.mode);
+        let (mode, tls) = sslmode::tls(parameters, &settings.certificates)?;
+        let mut config = login(parameters)?;
+        config.ssl_mode(mode);
         Ok(Target {
             hosts: hosts(parameters)?,
             config,

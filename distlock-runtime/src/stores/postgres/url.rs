@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::url::{ENCODE, Parameter, Url, host_and_port};
+use crate::stores::net::url::{ENCODE, Parameter, Url, host_and_port};
 
 /// The parameters that have an effect, each with its variable and its other spellings.
 const HONOURED: &[(&str, Option<&str>, &[&str])] = &[

@@ -12,32 +12,23 @@ use std::time::Duration;
 use harness::eventually::eventually;
 use uuid::Uuid;
 
-use super::{Settings, Source, open};
+use super::{open, open_redlock};
 use crate::store::{Acquired, Grant, Lock, Released, Renewed, Store, StoreError};
-use crate::stores::{Certificates, CredentialsProvider};
+use crate::stores::StoreConfig;
 
 const TTL: Duration = Duration::from_secs(30);
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            prefix: "lock:".to_owned(),
-            connect_timeout: Duration::from_secs(20),
-            certificates: Certificates::default(),
-            credentials: CredentialsProvider::default(),
-            replica_acks: 0,
-            skipped_checks: Vec::new(),
-        }
-    }
+fn config() -> StoreConfig {
+    StoreConfig { connect_timeout: Some(Duration::from_secs(20)), ..StoreConfig::default() }
 }
 
 /// A store that is connected.
 async fn store(url: &str) -> Arc<dyn Store> {
-    store_with(url, &Settings::default()).await
+    store_with(url, config()).await
 }
 
-async fn store_with(url: &str, settings: &Settings) -> Arc<dyn Store> {
-    let store = open(&Source::Url(url.to_owned()), settings).unwrap();
+async fn store_with(url: &str, config: StoreConfig) -> Arc<dyn Store> {
+    let store = open(&config.with_url(url).unwrap()).unwrap();
     store.connect().await.unwrap();
     store
 }

@@ -1,22 +1,20 @@
-//! Reads URLs: what to connect to, and how.
+//! Reads `scheme://[user:password@]host[:port],..[/db][?query][#service]`, also as other clients and providers write it.
+//!
+//! No error quotes what may be a part of a password. If a password isn't percent-encoded, its parts may be anywhere.
 
-pub(super) mod cluster;
-mod normal;
-mod parts;
-pub(super) mod redlock;
-mod sentinel;
+mod query;
+#[cfg(test)]
+mod tests;
 
-use std::sync::Arc;
+use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
+use tracing::warn;
 
-use redis::IntoConnectionInfo;
-
-pub(super) use self::normal::normal;
-use self::parts::Parts;
-use super::transport::client::settled;
-use super::transport::connector::Target;
+use self::query::{INSECURE, Query};
+use super::protocol::address::Address;
+use super::topology::redlock::MOST_SERVERS;
 use crate::LockError;
 use crate::error::invalid;
-use crate::stores::certificates::Certificates;
+use crate::stores::net::url::{ENCODE, Host, Url, unquoted};
 
 pub(crate) const SCHEMES: &[&str] = &[
     "redis",
@@ -33,51 +31,177 @@ pub(crate) const SCHEMES: &[&str] = &[
     "valkey+unix",
 ];
 
-/// The server or the service that a URL names.
-pub(super) fn target(url: &str, certificates: &Certificates) -> Result<Target, LockError> {
-    let scheme = check_scheme(url)?;
-    if let Some(scheme) = scheme.strip_suffix("-sentinel") {
-        return Ok(Target::Service(Arc::new(sentinel::service(url, scheme, certificates)?)));
-    }
-    if !scheme.contains("unix") {
-        check_parts(&Parts::of(url))?;
-    }
-    let info = url.into_connection_info().map_err(|error| {
-        let form = "it has the form `redis://[user:password@]host[:port][/db]`";
-        invalid("url", format!("{form}, and can't be read otherwise: {error}"))
-    })?;
-    let client = certificates.client(settled(info, url.contains("protocol=")))?;
-    Ok(Target::Server(Arc::new(client)))
+pub(super) enum Servers {
+    One(ConnectionInfo),
+    /// The address in `primary` doesn't matter.
+    Service {
+        name: String,
+        sentinels: Vec<ConnectionInfo>,
+        primary: ConnectionInfo,
+    },
+    Cluster {
+        seeds: Vec<Address>,
+        like: ConnectionInfo,
+    },
+    Redlock(Vec<ConnectionInfo>),
 }
 
-/// Refuses parts that would be ignored, or that belong to another scheme.
-fn check_parts(parts: &Parts<'_>) -> Result<(), LockError> {
-    if !parts.name.is_empty() {
-        return Err(invalid("url", "a name (`#..`) is for `redis-sentinel://`, where it is that of the service"));
+pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
+    let mut url = Url::split(text);
+    let scheme = scheme(url.scheme)?;
+    if scheme.ends_with("unix") {
+        return Ok(Servers::One(info(&text.replacen(url.scheme, &scheme, 1), text.contains("protocol="))?));
     }
-    if parts.hosts.contains(',') {
-        let several = "`redis-sentinel://`, `redis-cluster://` and `redlock://`";
-        return Err(invalid("url", format!("several hosts are for {several}")));
+    let (transport, topology) = scheme.split_once('-').unwrap_or((&scheme, ""));
+    let service = split_off_service(&mut url, topology)?;
+    let query = Query::read(&url, transport == "rediss", topology == "sentinel")?;
+    let (hosts, path) = url.location.split_at(url.location.find('/').unwrap_or(url.location.len()));
+    let login = url
+        .credentials
+        .map(|login| login.replace('/', "%2F").replace('?', "%3F").replace('#', "%23") + "@")
+        .unwrap_or_default();
+    // The `redis` crate decides what a login, a host and a database may be.
+    let server = |host: &dyn std::fmt::Display| {
+        info(&format!("{transport}://{login}{host}{path}{}", query.protocol), !query.protocol.is_empty())
+    };
+    if topology.is_empty() {
+        if hosts.contains(',') {
+            return Err(invalid(
+                "url",
+                "several hosts are for `redis-sentinel://`, `redis-cluster://` and `redlock://`",
+            ));
+        }
+        return Ok(Servers::One(server(&hosts)?));
     }
-    match parts.query.strip_prefix('?') {
-        None | Some("") => Ok(()),
-        Some(query) if query.split('&').all(|part| part.starts_with("protocol=")) => Ok(()),
-        Some(_) => Err(invalid("url", "its query may only be `?protocol=resp2` or `?protocol=resp3`")),
+    if login.matches('@').count() > 1 {
+        return Err(invalid(
+            "url",
+            "user and password stand in front of all hosts, once, and an `@` in them is written `%40`",
+        ));
+    }
+    let hosts = Host::list(hosts, if topology == "sentinel" { 26379 } else { 6379 })?;
+    if let Some(number) = repeated(&hosts) {
+        return Err(invalid("url", format!("its server no. {number} stands there twice")));
+    }
+    let first = || server(&hosts.first().map(Host::to_string).unwrap_or_default());
+    match topology {
+        "sentinel" => {
+            let sentinel = |host| {
+                Ok(info(&format!("{transport}://{host}"), true)?.set_redis_settings(query.sentinel_login.clone()))
+            };
+            let sentinels = hosts.iter().map(sentinel).collect::<Result<_, LockError>>()?;
+            Ok(Servers::Service { name: service_name(service)?, sentinels, primary: first()? })
+        }
+        "cluster" if !matches!(path, "" | "/" | "/0") => {
+            Err(invalid("url", "a cluster has no databases but 0, so there can't be a number behind the hosts"))
+        }
+        "cluster" => {
+            let seeds = hosts.iter().map(|host| Address { host: host.name.clone(), port: host.port }).collect();
+            Ok(Servers::Cluster { seeds, like: first()? })
+        }
+        _ => quorum(hosts.iter().map(|host| server(host)).collect::<Result<_, _>>()?),
     }
 }
 
-/// The scheme, if we know it.
-pub(super) fn check_scheme(url: &str) -> Result<String, LockError> {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme).to_ascii_lowercase();
-    if scheme == "redlock" || !SCHEMES.contains(&scheme.as_str()) {
-        // The error doesn't quote the URL, because it may have a password.
+/// Reads the URLs of independent servers.
+pub(super) fn redlock(urls: &[String]) -> Result<Servers, LockError> {
+    let server = |(url, number): (&String, usize)| match parse(unquoted(url))? {
+        Servers::One(info) => Ok(info),
+        _ => Err(invalid(
+            "redlock",
+            format!("server no. {number} of a Redlock is a service; name its servers one by one"),
+        )),
+    };
+    let servers: Vec<_> = urls.iter().zip(1..).map(server).collect::<Result<_, _>>()?;
+    let addresses: Vec<_> = servers.iter().map(|info| info.addr().to_string().to_ascii_lowercase()).collect();
+    match repeated(&addresses) {
+        Some(number) => {
+            Err(invalid("redlock", format!("server no. {number} stands there twice; each server has one vote")))
+        }
+        None => quorum(servers),
+    }
+}
+
+/// Returns the scheme as `<transport>[-<topology>]`.
+fn scheme(given: &str) -> Result<String, LockError> {
+    let scheme = given.to_ascii_lowercase();
+    if !SCHEMES.contains(&scheme.as_str()) {
         return Err(invalid(
             "url",
             "that of a Redis server must begin with `redis://`, `rediss://` or `redis+unix://`",
         ));
     }
+    let scheme = scheme.replacen("valkey", "redis", 1).replacen("redlock", "redis-redlock", 1);
     if scheme.starts_with("rediss") && !cfg!(feature = "tls") {
         return Err(invalid("url", format!("`{scheme}://` needs the feature `tls` of distlock")));
     }
     Ok(scheme)
+}
+
+/// Removes what follows a `#`, and returns it.
+fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, LockError> {
+    if url.location.contains('@') {
+        return Err(invalid("url", format!("it has an `@` behind its hosts; {ENCODE}")));
+    }
+    if url.location.contains('#') && !url.query.is_empty() {
+        return Err(invalid("url", "the query (`?..`) has to stand in front of the name of the service (`#..`)"));
+    }
+    let part = if url.query.is_empty() { &mut url.location } else { &mut url.query };
+    let service;
+    (*part, service) = part.split_once('#').unwrap_or((part, ""));
+    match service {
+        "insecure" if topology.is_empty() => Err(invalid("url", INSECURE)),
+        _ if service.contains('@') => Err(invalid("url", format!("it has an `@` behind its `#`; {ENCODE}"))),
+        _ if service.is_empty() || topology == "sentinel" => Ok(service),
+        _ => Err(invalid("url", "a name (`#..`) is for `redis-sentinel://`, where it is that of the service")),
+    }
+}
+
+fn service_name(name: &str) -> Result<String, LockError> {
+    if name.is_empty() {
+        let form = "`redis-sentinel://[user:password@]host[:port],..[/db]#service`";
+        return Err(invalid("url", format!("the name of the service is missing: it has the form {form}")));
+    }
+    // As Redis has it in the description of `sentinel monitor`.
+    if !name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
+        return Err(invalid(
+            "url",
+            "the name of the service, behind `#`, may only have letters, digits, `.`, `-` and `_`",
+        ));
+    }
+    Ok(name.to_owned())
+}
+
+/// Adds the name of our library, and the protocol if the URL doesn't name one.
+fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
+    let info = url.into_connection_info().map_err(|error| {
+        let form = "it has the form `redis://[user:password@]host[:port][/db]`";
+        invalid("url", format!("{form}, and can't be read otherwise: {error}"))
+    })?;
+    let settings = info.redis_settings().clone().set_lib_name("distlock", env!("CARGO_PKG_VERSION"));
+    Ok(info.set_redis_settings(if has_protocol { settings } else { settings.set_protocol(ProtocolVersion::RESP3) }))
+}
+
+/// The number of the first item that equals an earlier one, from 1.
+fn repeated<T: PartialEq>(items: &[T]) -> Option<usize> {
+    (1..=items.len())
+        .find(|end| items.get(..*end).and_then(<[T]>::split_last).is_some_and(|(last, before)| before.contains(last)))
+}
+
+fn quorum(all: Vec<ConnectionInfo>) -> Result<Servers, LockError> {
+    let servers = all.len();
+    if servers < 3 {
+        let reason = format!(
+            "it needs at least three independent servers, and there are {servers}: of fewer, none may fail. Add servers, \
+             or use one with `redis://`"
+        );
+        return Err(invalid("redlock", reason));
+    }
+    if servers > MOST_SERVERS {
+        return Err(invalid("redlock", format!("at most {MOST_SERVERS} servers are possible")));
+    }
+    if servers.is_multiple_of(2) {
+        warn!(target: "distlock", servers, "an even number of servers survives no more losses than one less would");
+    }
+    Ok(Servers::Redlock(all))
 }

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{join_all, select};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tracing::warn;
 use zookeeper_client::{Client, Connector, Error, SaslOptions, SessionInfo, SessionState};
 
@@ -19,9 +20,10 @@ use super::session::Session;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::link::{Attempt, Connection};
-use crate::stores::coordination::target::{Host, Target};
-use crate::stores::handshake::handshake;
+use crate::stores::net::dial::{handshake, resolve};
+use crate::stores::net::link::{Attempt, Connection};
+use crate::stores::net::target::Target;
+use crate::stores::net::url::Host;
 
 pub(super) struct Ensemble {
     pub(super) target: Target,
@@ -37,7 +39,7 @@ pub(super) struct Ensemble {
 
 impl Ensemble {
     pub(super) fn new(target: Target, layout: Layout, session_timeout: Duration, uses_sasl: bool) -> Ensemble {
-        let (next_host, (session, session_id)) = (fastrand::usize(..target.hosts.len()).into(), Default::default());
+        let (next_host, (session, session_id)) = (fastrand::usize(..1_000).into(), Default::default());
         Ensemble { target, layout, session_timeout, uses_sasl, session, session_id, next_host }
     }
 
@@ -76,10 +78,15 @@ impl Ensemble {
             self.set_session(None);
         }
         let (login, time) = (self.target.login().await?, self.target.connect_timeout);
-        let (hosts, connector, mut errors) = (&self.target.hosts, self.connector(login.as_ref())?, Vec::new());
-        for _ in hosts {
-            let Some(host) = hosts.get(self.next_host.fetch_add(1, Ordering::Relaxed) % hosts.len()) else { break };
-            let (name, sent) = (format!("ZooKeeper at {host}"), Time::now());
+        let connector = self.connector(login.as_ref())?;
+        let servers = self.servers().await;
+        let mut errors = Vec::new();
+        for _ in &servers {
+            let Some((label, host)) = servers.get(self.next_host.fetch_add(1, Ordering::Relaxed) % servers.len())
+            else {
+                break;
+            };
+            let (name, sent) = (format!("ZooKeeper at {label}"), Time::now());
             let late = || StoreError::transient(format!("{name} could not be connected to within {time:?}"));
             match handshake(time, self.connect_to(host, &name, connector.clone())).await.unwrap_or_else(|| Err(late()))
             {
@@ -96,8 +103,22 @@ impl Ensemble {
         Err(self.target.unreachable(errors))
     }
 
+    /// Each host of the URL with each of its addresses. With TLS, the crate needs the name, and chooses an address by itself.
+    async fn servers(&self) -> Vec<(&Host, Host)> {
+        let resolved = self.target.hosts.iter().map(|host| async move {
+            let addresses = timeout(self.target.connect_timeout, resolve((host.name.as_str(), host.port)));
+            match addresses.await {
+                Ok(Ok(addresses)) if self.target.tls.is_none() => {
+                    addresses.iter().map(|address| (host, Host { name: address.ip().to_string(), ..*host })).collect()
+                }
+                _ => vec![(host, host.clone())],
+            }
+        });
+        join_all(resolved.collect::<Vec<_>>()).await.concat()
+    }
+
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
-        let address = format!("{}://{host}", if self.target.is_tls { "tcp+tls" } else { "tcp" });
+        let address = format!("{}://{host}", if self.target.tls.is_some() { "tcp+tls" } else { "tcp" });
         let resumed = self.session().as_ref().map(|(session, _)| session.clone());
         let mut connected =
             resumed.into_iter().fold(connector.clone(), Connector::with_session).connect(&address).await;
@@ -125,24 +146,11 @@ impl Ensemble {
             None => connector,
         };
         #[cfg(feature = "zookeeper-tls")]
-        if self.target.is_tls {
-            return self.tls().map(|tls| connector.with_tls(tls)).map_err(StoreError::permanent);
+        if let Some(tls) = &self.target.tls {
+            let unusable = |error| StoreError::permanent(format!("the certificates can't be used: {error}"));
+            return Ok(connector.with_tls(tls_options(&tls.certificates()).map_err(unusable)?));
         }
         Ok(connector)
-    }
-
-    #[cfg(feature = "zookeeper-tls")]
-    fn tls(&self) -> Result<zookeeper_client::TlsOptions, String> {
-        // With two providers compiled in, rustls panics unless one is installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let certificates = self.target.certificates().map_err(|error| error.to_string())?;
-        let (roots, text) = (certificates.roots.unwrap_or_default(), String::from_utf8_lossy);
-        let tls = zookeeper_client::TlsOptions::new().with_pem_ca(&text(&roots));
-        match &certificates.client {
-            Some((certificate, key)) => tls.and_then(|tls| tls.with_pem_identity(&text(certificate), &text(key))),
-            None => tls,
-        }
-        .map_err(|error| format!("the certificates can't be used: {error}"))
     }
 
     fn set_session(&self, client: Option<&Client>) {
@@ -156,6 +164,18 @@ impl Ensemble {
 
     fn session(&self) -> MutexGuard<'_, Option<(SessionInfo, Time)>> {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(feature = "zookeeper-tls")]
+fn tls_options(certificates: &crate::stores::Certificates) -> Result<zookeeper_client::TlsOptions, Error> {
+    crate::stores::net::tls::provider();
+    let text = |pem: &crate::stores::Pem| String::from_utf8_lossy(&pem.text).into_owned();
+    let tls =
+        zookeeper_client::TlsOptions::new().with_pem_ca(&certificates.roots.as_ref().map(text).unwrap_or_default())?;
+    match &certificates.client {
+        Some((certificate, key)) => tls.with_pem_identity(&text(certificate), &text(key)),
+        None => Ok(tls),
     }
 }
 

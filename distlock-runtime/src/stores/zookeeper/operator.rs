@@ -12,7 +12,8 @@ use super::layout::{Layout, key_of};
 use super::session::Session;
 use crate::store::Finding;
 use crate::stores::coordination::Listed;
-use crate::stores::coordination::target::{Host, Target};
+use crate::stores::net::target::Target;
+use crate::stores::net::url::Host;
 
 /// ZooKeeper lists the children of a znode only all at once.
 pub(super) async fn keys(client: &Client, layout: &Layout) -> Result<Vec<Listed>, Error> {
@@ -55,7 +56,7 @@ pub(super) async fn diagnose(session: &Session, ensemble: &Ensemble, time: Durat
 }
 
 async fn version(target: &Target, time: Duration) -> Finding {
-    for host in target.hosts.iter().filter(|_| !target.is_tls) {
+    for host in target.hosts.iter().filter(|_| target.tls.is_none()) {
         if let Ok(Some(version)) = timeout(time, ask_for_version(host)).await {
             return Finding::of_version("ZooKeeper", &version, "3.6");
         }

@@ -18,9 +18,9 @@ use super::session::Session;
 use super::{operator, results};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::link::{Attempt, Connection, Link, Task};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
 use crate::stores::downloads::Downloads;
+use crate::stores::net::link::{Attempt, Connection, Link, Task};
 use crate::task;
 
 /// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.

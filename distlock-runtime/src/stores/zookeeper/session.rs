@@ -15,7 +15,7 @@ use super::liveness::{HEARTBEAT, Liveness, MARGIN};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::coordination::link::Connection;
+use crate::stores::net::link::Connection;
 
 const MOST_HEARTBEATS: usize = 8;
 

@@ -3,26 +3,18 @@
 use tokio_postgres::config::SslMode;
 
 use super::Parameters;
-use crate::stores::certificates::Certificates;
-use crate::stores::postgres::Settings;
+use crate::stores::StoreConfig;
+use crate::stores::net::tls::Trust;
+use crate::stores::net::url::random_password;
 use crate::stores::postgres::target::Target;
-use crate::stores::tls::Trust;
-use crate::stores::url::random_password;
 
 /// Reads `NAME=value .. postgres://..`.
 fn read(line: &str) -> Result<Target, String> {
     let (variables, url) = line.split_at(line.to_lowercase().find("postgres").unwrap());
     let variable =
         |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
-    let settings = Settings {
-        schema: None,
-        connect_timeout: None,
-        certificates: &Certificates::default(),
-        credentials: crate::stores::CredentialsProvider::default(),
-        pool_size: None,
-    };
     Parameters::read(url, variable)
-        .and_then(|parameters| Target::new(&parameters, &settings))
+        .and_then(|parameters| Target::new(&parameters, &StoreConfig::default()))
         .map_err(|error| error.to_string())
 }
 

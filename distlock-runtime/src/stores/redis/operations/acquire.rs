@@ -15,7 +15,7 @@ use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
 use crate::stores::redis::protocol::value::{Name, Value, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
-use crate::stores::waiting::Reply;
+use crate::stores::wait::waiters::Reply;
 
 /// How to ask for locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

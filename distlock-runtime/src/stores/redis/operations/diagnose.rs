@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use crate::store::{Finding, Severity};
+use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::transport::checks::{Info, ServerCheck};
+use crate::stores::redis::transport::checks::Info;
 use crate::stores::redis::transport::connection::Connection;
 
 /// What keeps a lock if the server fails.

@@ -7,11 +7,11 @@ use std::time::Duration;
 use redis::Value;
 
 use crate::store::{Lock, Refusal, StoreError};
-use crate::stores::heartbeats::Obstacles;
 use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::scripts::{Eval, HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
 use crate::stores::redis::transport::connection::{Connection, timeout_of};
+use crate::stores::wait::heartbeats::Obstacles;
 
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.

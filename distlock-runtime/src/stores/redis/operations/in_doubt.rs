@@ -11,7 +11,7 @@ use crate::clock::Time;
 use crate::store::{Lock, Released, StoreError};
 use crate::stores::notes::Notes;
 use crate::stores::redis::transport::connection::{Connection, since};
-use crate::stores::waiting::Reply;
+use crate::stores::wait::waiters::Reply;
 
 /// Connections stay open while notes have them. So a note keeps the latest ones.
 const MOST_CONNECTIONS: usize = 4;

@@ -9,7 +9,7 @@ use redis::{Client, ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use super::scripts::Source;
 use crate::store::StoreError;
-use crate::stores::certificates;
+use crate::stores::net::certificates;
 
 /// Explains the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {

@@ -120,8 +120,8 @@ async fn fencing_tokens_are_far_apart_and_above_all_that_the_store_has_seen() {
 #[tokio::test]
 async fn replicas_confirm_a_lock_or_it_is_released() {
     let server = Server::start().await;
-    let settings = Settings { replica_acks: 1, ..Settings::default() };
-    let (store, ours) = (store_with(&server.url(), &settings).await, token());
+    let settings = StoreConfig { replica_acks: 1, ..config() };
+    let (store, ours) = (store_with(&server.url(), settings).await, token());
     let quick = Lock { timeout: Duration::from_millis(400), ..lock("k", &ours) };
     let error = store.acquire(&[quick]).await.unwrap_err();
     assert!(error.is_transient() && !error.is_unanswered() && error.to_string().contains("0 of 1 replicas"), "{error}");

@@ -26,8 +26,8 @@ impl Three {
     }
 
     async fn store(&self) -> Arc<dyn Store> {
-        let urls = self.links.iter().map(Proxy::url).collect();
-        let store = open(&Source::Redlock(urls), &Settings::default()).unwrap();
+        let urls: Vec<_> = self.links.iter().map(Proxy::url).collect();
+        let store = open_redlock(&urls, &config()).unwrap();
         store.connect().await.unwrap();
         store
     }

@@ -26,12 +26,12 @@ use super::server::Server;
 use super::store::Servers;
 use crate::FencingToken;
 use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
-use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
-use crate::stores::waiting::Reply;
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::wakeups::Wakeups;
 
 /// A cluster.
 pub(crate) struct Cluster {

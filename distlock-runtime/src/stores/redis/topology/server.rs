@@ -17,7 +17,6 @@ use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Answer, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
-use crate::stores::heartbeats::{Obstacles, SendHeartbeats};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
@@ -27,8 +26,9 @@ use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
 use crate::stores::redis::transport::pool::Pool;
-use crate::stores::waiting::Reply;
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::waiters::Reply;
+use crate::stores::wait::wakeups::Wakeups;
 
 /// One server.
 pub(crate) struct Server {

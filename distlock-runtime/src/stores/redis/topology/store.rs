@@ -16,15 +16,15 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,
     Renewed, Shard, Store, StoreError, Unsupported,
 };
-use crate::stores::heartbeats::SendHeartbeats;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::connection::Connection;
-use crate::stores::waiting::{Reply, Waiters};
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::heartbeats::SendHeartbeats;
+use crate::stores::wait::waiters::{Reply, Waiters};
+use crate::stores::wait::wakeups::Wakeups;
 
 /// A server answers this many pipelined acquisitions within some milliseconds.
 pub(super) const MAX_IN_FLIGHT: usize = 256;

@@ -8,6 +8,7 @@ use redis::Value;
 use tracing::{debug, warn};
 
 use super::connection::Connection;
+use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
 
@@ -16,25 +17,6 @@ const OLDEST: (u32, u32) = (6, 0);
 
 /// The oldest version that distlock is tested with.
 const TESTED: (u32, u32) = (7, 0);
-
-/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the log has one warning.
-///
-/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the right `+info`. Without it, they find nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum ServerCheck {
-    /// Whether the server is older than the versions that distlock is tested with.
-    Version,
-    /// Whether the server is a replica, which refuses locks.
-    Role,
-    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be locks that are held.
-    Eviction,
-    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This check finds nothing while the server is
-    /// loading its data.
-    Persistence,
-    /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
-    Scripts,
-}
 
 /// The checks that need `INFO`.
 const BY_INFO: [ServerCheck; 4] =

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::Stream;
-use redis::{Client, ConnectionAddr};
+use futures_util::Stream as _;
+use redis::aio::PubSub;
+use redis::{Client, ConnectionAddr, RedisError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -16,13 +17,14 @@ use super::client::with_login;
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
-use super::tls::Tls;
+use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
-use crate::stores::handshake::handshake;
+use crate::stores::net::dial::handshake;
+use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::value;
-use crate::stores::wakeups::Wakeups;
+use crate::stores::wait::wakeups::Wakeups;
 use crate::stores::{Credentials, CredentialsProvider};
 
 /// What to connect to.
@@ -166,11 +168,8 @@ impl Connector {
             Ok(found) => found,
             Err(unreachable) => return unreachable.explain(&self.endpoint.address),
         };
-        let opened = handshake(self.connect_timeout, async {
-            let mut subscription = client.get_async_pubsub().await?;
-            subscription.subscribe(endpoint.channel()).await?;
-            Ok(subscription)
-        });
+        let opened = connect(&client, self.tls.as_deref(), |stream| subscribe(stream, &client, &endpoint));
+        let opened = handshake(self.connect_timeout, opened);
         let mut subscription = match opened.await {
             Some(Ok(subscription)) => subscription,
             Some(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
@@ -241,6 +240,20 @@ impl Connector {
         };
         Ok(Arc::new(Connection::new(link, endpoint)))
     }
+}
+
+async fn subscribe(stream: Stream, client: &Client, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
+    let settings = client.get_connection_info().redis_settings();
+    let mut subscription = match stream {
+        Stream::Tcp(stream) => PubSub::new(settings, stream).await?,
+        #[cfg(unix)]
+        Stream::Unix(stream) => PubSub::new(settings, stream).await?,
+        #[cfg(feature = "tls")]
+        Stream::Tls(stream) => PubSub::new(settings, stream).await?,
+        Stream::OfTheCrate => client.get_async_pubsub().await?,
+    };
+    subscription.subscribe(endpoint.channel()).await?;
+    Ok(subscription)
 }
 
 /// Adds whether TLS is used, because a server that doesn't speak it just doesn't answer.

@@ -1,27 +1,20 @@
 //! Opens connections to servers, and sends commands over them.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
 use redis::aio::MultiplexedConnection;
-use redis::io::tcp::TcpSettings;
-use redis::io::tcp::socket2::SockRef;
-use redis::{AsyncConnectionConfig, Client, ConnectionAddr, PushInfo, PushKind, RedisError, Value};
-#[cfg(unix)]
-use tokio::net::UnixStream;
-use tokio::net::{TcpStream, lookup_host};
+use redis::{AsyncConnectionConfig, Client, PushInfo, PushKind, RedisError, Value};
 
 use super::client::with_login;
 use super::login::log_in;
 use super::socket::Socket;
-use super::tls::Tls;
+use super::stream::{Stream, connect};
 use crate::stores::Credentials;
+use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::with_hint_at_start;
 
 /// An open connection.
 #[derive(Clone)]
@@ -42,65 +35,44 @@ enum Transport {
 /// Opens a connection. The caller sets the time limit.
 pub(crate) async fn open(client: &Client, tls: Option<&Tls>, login: Option<&Credentials>) -> Result<Link, RedisError> {
     let client = &with_login(client, login)?;
+    connect(client, tls, |stream| over(stream, client)).await
+}
+
+/// Logs in.
+pub(super) async fn over(stream: Stream, client: &Client) -> Result<Link, RedisError> {
+    let settings = client.get_connection_info().redis_settings();
     let broken = Arc::new(AtomicBool::new(false));
-    let transport = connect(client, tls, &broken).await.map_err(|error| with_hint_at_start(error, client))?;
+    let transport = match stream {
+        Stream::Tcp(stream) => {
+            let (reader, writer) = log_in(stream, settings).await?.into_split();
+            Transport::Socket(Socket::new(reader, writer, broken.clone()))
+        }
+        #[cfg(unix)]
+        Stream::Unix(stream) => {
+            let (reader, writer) = log_in(stream, settings).await?.into_split();
+            Transport::Socket(Socket::new(reader, writer, broken.clone()))
+        }
+        #[cfg(feature = "tls")]
+        Stream::Tls(stream) => {
+            let (reader, writer) = tokio::io::split(log_in(*stream, settings).await?);
+            Transport::Socket(Socket::new(reader, writer, broken.clone()))
+        }
+        Stream::OfTheCrate => {
+            let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+            if settings.protocol().supports_resp3() {
+                config = config.set_push_sender(end_watcher(&broken));
+            }
+            Transport::Tls(client.get_multiplexed_async_connection_with_config(&config).await?)
+        }
+    };
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };
     // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it: a proxy may close the connection instead.
-    if client.get_connection_info().redis_settings().protocol().supports_resp3()
+    if settings.protocol().supports_resp3()
         && let Ok(hello) = link.send(&Command::new("HELLO"), Duration::MAX).await
     {
         link.capabilities = Capabilities::of(&hello);
     }
     Ok(link)
-}
-
-#[cfg_attr(not(feature = "tls"), allow(unused_variables))]
-async fn connect(client: &Client, tls: Option<&Tls>, broken: &Arc<AtomicBool>) -> Result<Transport, RedisError> {
-    let info = client.get_connection_info();
-    let settings = info.redis_settings();
-    #[cfg(feature = "tls")]
-    if let (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) = (info.addr(), tls)
-        && let Some(stream) = tls.connect(host, connect_tcp(host, *port, info.tcp_settings()).await?).await?
-    {
-        let (reader, writer) = tokio::io::split(log_in(stream, settings).await?);
-        return Ok(Transport::Socket(Socket::new(reader, writer, broken.clone())));
-    }
-    match info.addr() {
-        ConnectionAddr::Tcp(host, port) => {
-            let stream = connect_tcp(host, *port, info.tcp_settings()).await?;
-            let (reader, writer) = log_in(stream, settings).await?.into_split();
-            Ok(Transport::Socket(Socket::new(reader, writer, broken.clone())))
-        }
-        #[cfg(unix)]
-        ConnectionAddr::Unix(path) => {
-            let (reader, writer) = log_in(UnixStream::connect(path).await?, settings).await?.into_split();
-            Ok(Transport::Socket(Socket::new(reader, writer, broken.clone())))
-        }
-        _ => {
-            let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-            if settings.protocol().supports_resp3() {
-                config = config.set_push_sender(end_watcher(broken));
-            }
-            client.get_multiplexed_async_connection_with_config(&config).await.map(Transport::Tls)
-        }
-    }
-}
-
-/// Connects to all addresses of a host at once. The first connection counts.
-async fn connect_tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStream> {
-    let tries: Vec<_> = lookup_host((host, port)).await?.map(|address| Box::pin(TcpStream::connect(address))).collect();
-    if tries.is_empty() {
-        return Err(io::Error::other("the host has no address"));
-    }
-    let (stream, _) = select_ok(tries).await?;
-    stream.set_nodelay(settings.nodelay())?;
-    let socket = SockRef::from(&stream);
-    if let Some(keepalive) = settings.keepalive() {
-        socket.set_tcp_keepalive(keepalive)?;
-    }
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(settings.user_timeout())?;
-    Ok(stream)
 }
 
 /// With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.

@@ -14,6 +14,7 @@ use tokio::task::AbortHandle;
 use super::connection::{Connection, Endpoint};
 use super::connector::{Connector, Outcome};
 use crate::store::StoreError;
+use crate::stores::net::reconnect::{Reconnect, Usable};
 use crate::stores::redis::protocol::errors::Unreachable;
 
 /// The connections to one server.
@@ -27,8 +28,7 @@ struct Slot {
     /// Each slot has its own number, even if two threads make one for the same runtime.
     number: u64,
     id: runtime::Id,
-    /// The latest attempt to connect, with the connection that it opened.
-    attempt: Option<Attempt>,
+    attempt: Reconnect<Connection, Unreachable>,
     /// The task that removes the slot when its runtime ends. Until then it looks out for failovers.
     watcher: AbortHandle,
 }
@@ -81,9 +81,7 @@ impl Pool {
     pub(crate) fn why_none(&self) -> Option<StoreError> {
         let id = Handle::try_current().ok()?.id();
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        let attempt = slots.iter().find(|slot| slot.id == id)?.attempt.as_ref()?;
-        let outcome = attempt.borrow();
-        outcome.as_ref()?.as_ref().err().map(|why| why.clone().explain(&self.endpoint().address))
+        Some(slots.iter().find(|slot| slot.id == id)?.attempt.failure()?.explain(&self.endpoint().address))
     }
 
     /// Begins to open a connection for the running runtime, unless one works or is being opened.
@@ -91,7 +89,7 @@ impl Pool {
         let Ok(runtime) = Handle::try_current() else { return };
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
         let slot = slots.iter().find(|slot| slot.id == runtime.id());
-        let begun = slot.and_then(|slot| slot.attempt.as_ref()).is_some_and(is_current);
+        let begun = slot.is_some_and(|slot| slot.attempt.current().is_some());
         drop(slots);
         if !begun {
             // Callers that need the connection join the attempt later.
@@ -101,9 +99,7 @@ impl Pool {
 
     fn usable(&self, id: runtime::Id) -> Option<Arc<Connection>> {
         let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        let attempt = slots.iter().find(|slot| slot.id == id)?.attempt.as_ref()?;
-        let outcome = attempt.borrow();
-        outcome.as_ref()?.as_ref().ok().filter(|connection| connection.is_usable()).cloned()
+        slots.iter().find(|slot| slot.id == id)?.attempt.connection()
     }
 
     async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
@@ -128,14 +124,14 @@ impl Pool {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
         let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
-        if let Some(attempt) = slot.attempt.as_ref().filter(|attempt| is_current(attempt)) {
-            return Some(attempt.clone());
+        if let Some(attempt) = slot.attempt.current() {
+            return Some(attempt);
         }
-        let (outcome, attempt) = watch::channel(None);
         let pool = self.clone();
-        let again = slot.attempt.is_some();
+        let again = slot.attempt.has_begun();
+        let outcome = slot.attempt.begin();
+        let attempt = outcome.subscribe();
         runtime.spawn(async move { outcome.send_replace(Some(pool.connector.connect(again).await)) });
-        slot.attempt = Some(attempt.clone());
         Some(attempt)
     }
 
@@ -159,12 +155,9 @@ fn runtime() -> Result<Handle, StoreError> {
     Handle::try_current().map_err(none)
 }
 
-/// Whether this attempt is under way, or has opened a connection that works.
-fn is_current(attempt: &Attempt) -> bool {
-    match &*attempt.borrow() {
-        None => attempt.has_changed().is_ok(),
-        Some(Ok(connection)) => connection.is_usable(),
-        Some(Err(_)) => false,
+impl Usable for Connection {
+    fn is_usable(&self) -> bool {
+        Connection::is_usable(self)
     }
 }
 
@@ -177,7 +170,7 @@ impl Slot {
             let _remover = remover;
             connector.watch().await;
         });
-        Slot { number, id: runtime.id(), attempt: None, watcher: watcher.abort_handle() }
+        Slot { number, id: runtime.id(), attempt: Reconnect::new(), watcher: watcher.abort_handle() }
     }
 }
 

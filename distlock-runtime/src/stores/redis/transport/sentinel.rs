@@ -15,10 +15,10 @@ use tokio::time::{Instant, timeout_at};
 
 use self::election::{Failure, Predecessor, PrimaryElection, Vote};
 use super::link::{Link, open};
-use super::tls::Tls;
 use crate::clock::Time;
 use crate::stores::Credentials;
-use crate::stores::handshake::handshake;
+use crate::stores::net::dial::handshake;
+use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::protocol::errors::Unreachable;
 
@@ -34,7 +34,7 @@ pub(crate) struct Service {
     names: Vec<String>,
     /// The settings of connections to the primary.
     primary: ConnectionInfo,
-    tls: Tls,
+    tls: Option<Arc<Tls>>,
     known: latest::Sender<Option<Known>>,
     /// When sentinels were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -68,7 +68,7 @@ enum Answer {
 
 impl Service {
     /// The address in `primary` doesn't matter.
-    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, tls: Tls) -> Service {
+    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, tls: Option<Arc<Tls>>) -> Service {
         let names = sentinels.iter().map(|sentinel| sentinel.get_connection_info().addr().to_string()).collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
         Service { name, sentinels, names, primary, tls, known, asked }
@@ -125,7 +125,10 @@ impl Service {
 
     async fn ask(&self, sentinel: usize) -> Vote {
         match self.sentinels.get(sentinel) {
-            Some(sentinel) => ask::ask(sentinel, &self.name).await,
+            Some(sentinel) => match ask::ask(sentinel, self.tls.as_deref(), &self.name).await {
+                Ok((vote, _)) => vote,
+                Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
+            },
             None => Vote::Unknown,
         }
     }
@@ -133,7 +136,7 @@ impl Service {
     /// Connects to a server, and checks that it calls itself a primary.
     async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, Failure> {
         let text = address.to_string();
-        let link = async { open(&address.client(&self.primary)?, Some(&self.tls), login).await };
+        let link = async { open(&address.client(&self.primary)?, self.tls.as_deref(), login).await };
         let link = link.await.map_err(|error| ask::failure(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)

@@ -14,7 +14,7 @@ use crate::store::{Lock, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::FREE;
 use crate::stores::redis::topology::store::Servers;
-use crate::stores::waiting::Reply;
+use crate::stores::wait::waiters::Reply;
 
 type Requests = Arc<[Request]>;
 

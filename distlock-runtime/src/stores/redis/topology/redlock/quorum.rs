@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::FencingToken;
 use crate::store::{Acquired, Refusal, StoreError};
-use crate::stores::waiting::Reply;
+use crate::stores::wait::waiters::Reply;
 
 /// What the majority of the servers says, as far as it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +207,7 @@ mod tests {
 
     use super::{Attempts, Count, Tally, Verdict};
     use crate::store::{Acquired, Refusal, StoreError};
-    use crate::stores::waiting::Reply;
+    use crate::stores::wait::waiters::Reply;
 
     fn count(nodes: usize, answers: &str) -> Count {
         let mut count = Count::new(nodes);

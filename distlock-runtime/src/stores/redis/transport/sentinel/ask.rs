@@ -2,46 +2,42 @@
 
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, ErrorKind, RedisError, Value};
+use redis::{Client, ErrorKind, RedisError, Value};
 
 use super::election::{Failure, Vote};
+use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::{explain_connect, with_hint_at_start};
-use crate::stores::redis::transport::link::Link;
+use crate::stores::redis::protocol::errors::explain_connect;
+use crate::stores::redis::transport::link::{Link, over};
+use crate::stores::redis::transport::stream::connect;
 
-/// Asks a sentinel over a connection of its own.
-pub(super) async fn ask(sentinel: &Client, service: &str) -> Vote {
-    let answer = async { question(&mut open(sentinel).await?, service).await };
-    answer.await.unwrap_or_else(|error| Vote::Failed(failure_of_sentinel(error, sentinel)))
-}
-
-/// Connects to a sentinel. The caller sets the time limit.
-pub(super) async fn open(sentinel: &Client) -> Result<MultiplexedConnection, RedisError> {
-    let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-    sentinel.get_multiplexed_async_connection_with_config(&config).await
+/// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
+pub(super) async fn ask(sentinel: &Client, tls: Option<&Tls>, service: &str) -> Result<(Vote, Link), RedisError> {
+    let greet = |stream| async move {
+        let link = over(stream, sentinel).await?;
+        Ok((question(&link, service).await?, link))
+    };
+    connect(sentinel, tls, greet).await
 }
 
 /// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a
 /// failover that is out of date.
-pub(super) async fn question(sentinel: &mut MultiplexedConnection, service: &str) -> Result<Vote, RedisError> {
-    let mut questions = redis::pipe();
-    questions.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service);
-    questions.cmd("SENTINEL").arg("MASTER").arg(service);
-    let mut answers = sentinel.send_packed_commands(&questions, 0, 2).await?.into_iter().map(Value::extract_error);
+pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, RedisError> {
+    let questions = ["GET-MASTER-ADDR-BY-NAME", "MASTER"].map(|name| Command::new("SENTINEL").arg(name).arg(service));
+    let mut answers = sentinel.send_all(&questions, Duration::MAX).await?.into_iter().map(Value::extract_error);
     let (address, details) = (answers.next().unwrap_or(Ok(Value::Nil))?, answers.next());
     let Some(address) = address_in(&address)? else { return Ok(Vote::Unknown) };
     Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
 }
 
-fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> Failure {
+pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> Failure {
     let address = format!("the sentinel {}", sentinel.get_connection_info().addr());
     if error.code() == Some("NOAUTH") {
         let text = format!("{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)");
         return Failure { text, permanent: true };
     }
-    failure(with_hint_at_start(error, sentinel), &address)
+    failure(error, &address)
 }
 
 /// Checks that a server calls itself a primary.

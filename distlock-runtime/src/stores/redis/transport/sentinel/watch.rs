@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -17,6 +16,7 @@ use super::{Known, Primary, Service};
 use crate::clock::Time;
 use crate::stores::CredentialsProvider;
 use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::transport::link::Link;
 
 /// How often sentinels are asked. They notice a promotion within a second.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -58,7 +58,7 @@ impl Primary {
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
     pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider, connect_timeout: Duration) {
-        let mut connections: Vec<Option<MultiplexedConnection>> = self.sentinels.iter().map(|_| None).collect();
+        let mut connections: Vec<Option<Link>> = self.sentinels.iter().map(|_| None).collect();
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
         loop {
@@ -86,7 +86,7 @@ impl Service {
     }
 
     /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the order of the list.
-    async fn poll(self: &Arc<Self>, connections: &mut [Option<MultiplexedConnection>]) -> Vec<Naming> {
+    async fn poll(self: &Arc<Self>, connections: &mut [Option<Link>]) -> Vec<Naming> {
         let mut questions = JoinSet::new();
         for (sentinel, connection) in connections.iter_mut().enumerate() {
             let (service, connection) = (self.clone(), connection.take());
@@ -108,16 +108,10 @@ impl Service {
         named
     }
 
-    async fn ask_over(
-        &self,
-        sentinel: usize,
-        connection: Option<MultiplexedConnection>,
-    ) -> Option<(Vote, MultiplexedConnection)> {
-        let mut connection = match connection {
-            Some(connection) => connection,
-            None => ask::open(self.sentinels.get(sentinel)?).await.ok()?,
-        };
-        let vote = ask::question(&mut connection, &self.name).await.ok()?;
-        Some((vote, connection))
+    async fn ask_over(&self, sentinel: usize, connection: Option<Link>) -> Option<(Vote, Link)> {
+        match connection {
+            Some(link) => Some((ask::question(&link, &self.name).await.ok()?, link)),
+            None => ask::ask(self.sentinels.get(sentinel)?, self.tls.as_deref(), &self.name).await.ok(),
+        }
     }
 }

@@ -13,6 +13,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
 use super::Reply;
+use super::reconnect::{self, Reconnect, Usable};
 use super::target::Target;
 use crate::clock::Time;
 use crate::gauge::Gauge;
@@ -28,11 +29,10 @@ const DRAIN: Duration = Duration::from_secs(60);
 /// How often a retired connection looks whether it still has requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
-type Outcome<C> = Option<Reply<Arc<Connection<C>>>>;
+type Outcome<C> = reconnect::Outcome<Connection<C>, StoreError>;
 
 pub(crate) struct Link<C> {
-    /// The latest attempt to connect. Its sender lives for as long as the attempt or its connection does.
-    attempt: Mutex<Option<watch::Receiver<Outcome<C>>>>,
+    attempt: Mutex<Reconnect<Connection<C>, StoreError>>,
 }
 
 /// An attempt to connect, which callers wait for.
@@ -60,7 +60,7 @@ enum Phase {
 
 impl<C> Link<C> {
     pub(crate) fn new() -> Link<C> {
-        Link { attempt: Mutex::default() }
+        Link { attempt: Mutex::new(Reconnect::new()) }
     }
 
     /// Returns the connection. If there is neither one nor an attempt, `begin` starts an attempt, which goes on without this future.
@@ -90,15 +90,11 @@ impl<C> Link<C> {
 
     fn join(&self, begin: impl FnOnce(Attempt<C>)) -> watch::Receiver<Outcome<C>> {
         let mut latest = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_current = |attempt: &&watch::Receiver<Outcome<C>>| match &*attempt.borrow() {
-            None => attempt.has_changed().is_ok(),
-            Some(outcome) => outcome.as_ref().is_ok_and(|connection| *connection.phase.borrow() == Phase::Open),
-        };
-        if let Some(attempt) = latest.as_ref().filter(is_current) {
-            return attempt.clone();
+        if let Some(attempt) = latest.current() {
+            return attempt;
         }
-        let (sender, attempt) = watch::channel(None);
-        *latest = Some(attempt.clone());
+        let sender = latest.begin();
+        let attempt = sender.subscribe();
         drop(latest);
         begin(Attempt(sender));
         attempt
@@ -119,6 +115,12 @@ impl<C> Attempt<C> {
         };
         select(select(pin!(driver), pin!(connection.closed())), pin!(unused)).await;
         connection.close();
+    }
+}
+
+impl<C> Usable for Connection<C> {
+    fn is_usable(&self) -> bool {
+        *self.phase.borrow() == Phase::Open
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::pace::FEW;
+use super::pace::BATCH_THRESHOLD;
 use crate::store::StoreError;
 
 /// The pause after a subscription has failed.
@@ -21,7 +21,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(10);
 
 /// The callers of a store that wait.
 #[derive(Default)]
-pub(super) struct Wakeups {
+pub(crate) struct Wakeups {
     by_token: Mutex<HashMap<String, Arc<Notify>>>,
     /// Whether a caller has waited since the store was made. Before that, nobody needs a subscription.
     needed: AtomicBool,
@@ -34,21 +34,21 @@ pub(super) struct Wakeups {
 
 impl Wakeups {
     /// Registers a caller, until the result is dropped.
-    pub(super) fn register(&self, token: &str) -> Wakeup<'_> {
+    pub(crate) fn register(&self, token: &str) -> Wakeup<'_> {
         let notify = Arc::new(Notify::new());
         self.by_token().insert(token.to_owned(), notify.clone());
         Wakeup { wakeups: self, token: token.to_owned(), notify }
     }
 
     /// Has somebody subscribe, from now on.
-    pub(super) fn need(&self) {
+    pub(crate) fn need(&self) {
         if !self.needed.load(Ordering::Relaxed) && !self.needed.swap(true, Ordering::Relaxed) {
             self.begin.notify_one();
         }
     }
 
     /// Subscribes again and again, from the first caller that waits.
-    pub(super) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
+    pub(crate) async fn keep<F: Future<Output = StoreError>>(&self, subscribe: impl Fn() -> F) {
         if !self.needed.load(Ordering::Relaxed) {
             self.begin.notified().await;
         }
@@ -65,31 +65,31 @@ impl Wakeups {
 
     /// The server can't notify anybody.
     #[cfg(feature = "postgres")]
-    pub(super) fn never_come(&self) {
+    pub(crate) fn never_come(&self) {
         self.never_come.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn may_come(&self) -> bool {
+    pub(crate) fn may_come(&self) -> bool {
         !self.never_come.load(Ordering::Relaxed) && !self.failed.load(Ordering::Relaxed)
     }
 
     /// How many callers wait.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_token().len()
     }
 
     /// A subscription begins. Callers may have missed a message before it. If they are many, their next heartbeat finds that out.
-    pub(super) fn subscribed(&self) {
+    pub(crate) fn subscribed(&self) {
         self.failed.store(false, Ordering::Relaxed);
-        self.wake_up_to(FEW);
+        self.wake_up_to(BATCH_THRESHOLD);
     }
 
-    pub(super) fn wake_up_to(&self, count: usize) {
+    pub(crate) fn wake_up_to(&self, count: usize) {
         self.by_token().values().take(count).for_each(|notify| notify.notify_one());
     }
 
     /// Wakes the caller that a lock was handed over to.
-    pub(super) fn wake(&self, token: &str) {
+    pub(crate) fn wake(&self, token: &str) {
         if let Some(notify) = self.by_token().get(token) {
             notify.notify_one();
         }
@@ -101,7 +101,7 @@ impl Wakeups {
 }
 
 /// A caller that wants to be woken.
-pub(super) struct Wakeup<'a> {
+pub(crate) struct Wakeup<'a> {
     wakeups: &'a Wakeups,
     token: String,
     notify: Arc<Notify>,
@@ -109,7 +109,7 @@ pub(super) struct Wakeup<'a> {
 
 impl Wakeup<'_> {
     /// Returns if there was a message since the last time.
-    pub(super) async fn woken(&self) {
+    pub(crate) async fn woken(&self) {
         self.notify.notified().await;
     }
 }

@@ -6,32 +6,32 @@ use crate::clock::Time;
 use crate::store::Lock;
 
 /// Up to this many waiters ask by themselves. That finds a free lock one request sooner.
-pub(super) const FEW: usize = 16;
+pub(crate) const BATCH_THRESHOLD: usize = 16;
 
-/// The longest pause. It is less than a third of any [`patience`].
+/// The longest pause. It is less than a third of any [`waiter_timeout`].
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
 /// The bounds for the pause of the first waiter, if no notifications come.
 const SHORTEST: Duration = Duration::from_millis(1);
-pub(super) const UNHURRIED: Duration = Duration::from_millis(50);
+pub(crate) const UNHURRIED: Duration = Duration::from_millis(50);
 
 /// For how long a silent waiter keeps its position, in a store that forgets it afterwards. A heartbeat that is as slow as the command
 /// timeout allows must not cost the position. The upper bound limits what a crashed waiter costs the others.
-pub(super) fn patience(lock: &Lock<'_>) -> Duration {
+pub(crate) fn waiter_timeout(lock: &Lock<'_>) -> Duration {
     lock.timeout.clamp(Duration::from_secs(1), Duration::from_secs(5))
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     /// How many waiters are before this one.
-    pub(super) ahead: u32,
+    pub(crate) ahead: u32,
     /// When the queue last moved.
-    pub(super) moved: Time,
+    pub(crate) moved: Time,
 }
 
 impl Pace {
     /// Without notifications, the pause grows with the position, and with the time for which the queue hasn't moved.
-    pub(super) fn pause(self, is_notified: bool, now: Time) -> Duration {
+    pub(crate) fn pause(self, is_notified: bool, now: Time) -> Duration {
         if is_notified {
             return HEARTBEAT;
         }
@@ -40,7 +40,7 @@ impl Pace {
     }
 
     /// Nobody is notified when a lease expires, so the first waiter asks then.
-    pub(super) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
+    pub(crate) fn before_expiry(self, pause: Duration, remaining: Duration) -> Duration {
         if self.ahead == 0 { pause.min(remaining.saturating_add(SHORTEST)) } else { pause }
     }
 }

@@ -14,8 +14,8 @@ const OVERTIME: Duration = Duration::from_secs(30);
 /// A login, as the callback of [`LockManagerBuilder::credentials`](crate::LockManagerBuilder::credentials) returns it.
 #[derive(Clone)]
 pub struct Credentials {
-    pub(super) user: Option<String>,
-    pub(super) password: String,
+    pub(crate) user: Option<String>,
+    pub(crate) password: String,
 }
 
 impl Credentials {
@@ -27,6 +27,16 @@ impl Credentials {
     /// Replaces only the password, for example with an access token.
     pub fn password(password: impl Into<String>) -> Credentials {
         Credentials { user: None, password: password.into() }
+    }
+
+    /// Returns the user, for a store. `None` means that of the URL.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns the password, for a store.
+    pub fn expose_password(&self) -> &str {
+        &self.password
     }
 }
 
@@ -44,7 +54,7 @@ pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
 
 impl CredentialsProvider {
     /// Asks the callback. Its failures are transient, since it mostly asks another service.
-    pub(super) async fn fetch(&self, connect_timeout: Duration) -> Result<Option<Credentials>, StoreError> {
+    pub(crate) async fn fetch(&self, connect_timeout: Duration) -> Result<Option<Credentials>, StoreError> {
         let Some(callback) = self.0.clone() else { return Ok(None) };
         // A task contains a panic. It also lets a slow callback finish, and fill its cache for the next connect.
         let task = tokio::spawn(timeout(connect_timeout + OVERTIME, async move { callback().await }));

@@ -11,7 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::pace::{FEW, Pace};
+use super::pace::{BATCH_THRESHOLD, Pace};
 use super::wakeups::{Wakeup, Wakeups};
 use crate::clock::Time;
 use crate::gauge::Gauge;
@@ -30,9 +30,9 @@ const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
 /// For each waiter, who is still in its way. `None` if it has to ask.
-pub(super) type Obstacles = Vec<Option<Refusal>>;
+pub(crate) type Obstacles = Vec<Option<Refusal>>;
 
-pub(super) trait SendHeartbeats: Sync {
+pub(crate) trait SendHeartbeats: Sync {
     /// Only the keys of one node go into a batch.
     fn node(&self, _key: &str) -> u64 {
         0
@@ -43,7 +43,7 @@ pub(super) trait SendHeartbeats: Sync {
 }
 
 #[derive(Default)]
-pub(super) struct Heartbeats {
+pub(crate) struct Heartbeats {
     due: Mutex<Vec<(Time, Weak<Idle>)>>,
     added: Notify,
     /// A store may be used without a lock manager. Then nobody sends batches.
@@ -65,12 +65,12 @@ struct State {
 }
 
 impl Heartbeats {
-    pub(super) fn are_sent(&self) -> bool {
+    pub(crate) fn are_sent(&self) -> bool {
         self.senders.get() > 0
     }
 
     /// Has a waiter's place kept, from the end of `pause` on, until the waiter is woken.
-    pub(super) async fn keep(
+    pub(crate) async fn keep(
         &self,
         lock: &Lock<'_>,
         pace: Pace,
@@ -95,7 +95,7 @@ impl Heartbeats {
     }
 
     /// Each node has its own rounds, so that a silent one delays no other.
-    pub(super) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
+    pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
         let (mut rounds, mut busy, mut by_node) =
             (FuturesUnordered::new(), HashSet::new(), HashMap::<u64, Vec<_>>::new());
@@ -139,7 +139,7 @@ impl Heartbeats {
 
     fn reschedule(&self, idle: &Arc<Idle>, obstacle: Option<Refusal>, extra: Duration, wakeups: &Wakeups) {
         let (now, pace) = (Time::now(), idle.pace);
-        let stays = wakeups.len() > FEW && now.saturating_since(idle.state().polled) < LONGEST_SILENCE;
+        let stays = wakeups.len() > BATCH_THRESHOLD && now.saturating_since(idle.state().polled) < LONGEST_SILENCE;
         let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock().token) };
         let pause = pace.pause(wakeups.may_come(), now).max(extra.min(now.saturating_since(pace.moved) / 2));
         let pause = if refusal.remaining.is_zero() { pause } else { pace.before_expiry(pause, refusal.remaining) };

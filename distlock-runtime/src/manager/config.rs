@@ -1,0 +1,183 @@
+//! Settings as texts: from a file, or from the environment.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::time::Duration;
+
+use crate::LockError;
+use crate::error::invalid;
+use crate::stores::{Pem, unquoted};
+
+/// The variables of the command `distlock`, each with the settings that it stands for.
+const VARIABLES: [(&str, &str); 9] = [
+    ("DISTLOCK_URL", "url"),
+    ("DISTLOCK_STORE_PREFIX", "prefix"),
+    ("DISTLOCK_OWNER", "owner"),
+    ("DISTLOCK_REPLICA_ACKS", "replica_acks"),
+    ("DISTLOCK_TIMEOUT", "connect_timeout"),
+    ("DISTLOCK_TIMEOUT", "command_timeout"),
+    ("DISTLOCK_CACERT", "cacert"),
+    ("DISTLOCK_CERT", "cert"),
+    ("DISTLOCK_CERT_KEY", "cert_key"),
+];
+
+/// Writes the struct, and what reads each setting by its name.
+macro_rules! config {
+    ($(#[$attribute:meta])* $($name:ident: $ty:ty = $parse:expr,)*) => {
+        $(#[$attribute])*
+        #[derive(Clone, Default)]
+        pub struct Config {
+            $(pub(super) $name: Option<$ty>,)*
+        }
+
+        impl Config {
+            #[cfg(feature = "idempotent")]
+            const NAMES: &[&str] = &[$(stringify!($name)),*];
+
+            /// Sets a setting that has no value yet. `origin` is what messages call a file.
+            fn fill(&mut self, name: &str, origin: &'static str, value: &OsString) -> Result<(), String> {
+                $(if name == stringify!($name) && self.$name.is_none() {
+                    self.$name = Some($parse(Value { origin, value })?);
+                })*
+                Ok(())
+            }
+
+            pub(super) fn or(self, other: Config) -> Config {
+                Config { $($name: self.$name.or(other.$name),)* }
+            }
+        }
+    };
+}
+
+config! {
+    /// The settings of a lock manager in your configuration file, for [`LockManagerBuilder::config`](crate::LockManagerBuilder::config). It
+    /// implements `Deserialize`, with the Cargo feature `idempotent`.
+    ///
+    /// Each setting is optional, and means what the builder's method of that name means. An unknown name is an error.
+    ///
+    /// | Names | Values |
+    /// |---|---|
+    /// | `url`, `prefix`, `schema`, `owner` | texts |
+    /// | `ttl`, `wait`, `connect_timeout`, `command_timeout` | durations as in the attribute, such as `"1m 30s"` |
+    /// | `retry`, `replica_acks`, `pool_size`, `max_waiters` | numbers |
+    /// | `cacert`, `cert`, `cert_key` | the paths of PEM files, which may be rotated |
+    url: String = Value::text,
+    prefix: String = Value::prefix,
+    schema: String = Value::text,
+    owner: String = Value::text,
+    ttl: Duration = Value::duration,
+    wait: Duration = Value::duration,
+    connect_timeout: Duration = Value::duration,
+    command_timeout: Duration = Value::duration,
+    retry: u32 = Value::number,
+    replica_acks: u32 = Value::number,
+    pool_size: usize = Value::number,
+    max_waiters: usize = Value::number,
+    cacert: Pem = |value: Value<'_>| value.file("root_certificates"),
+    cert: Pem = |value: Value<'_>| value.file("client_certificate"),
+    cert_key: Pem = |value: Value<'_>| value.file("client_key"),
+}
+
+impl Config {
+    /// Fills what isn't set from the variables. One that isn't needed isn't checked.
+    pub(super) fn or_env(mut self) -> Result<Config, LockError> {
+        for (variable, name) in VARIABLES {
+            if let Some(value) = std::env::var_os(variable).and_then(cleaned) {
+                let wrong = |why| invalid(name, format!("invalid value in {variable}: {why}"));
+                self.fill(name, variable, &value).map_err(wrong)?;
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Removes what comes along from files and terminals. An empty value is unset.
+fn cleaned(value: OsString) -> Option<OsString> {
+    let value = value.into_string().map_or_else(|bytes| bytes, |text| unquoted(&text).into());
+    (!value.is_empty()).then_some(value)
+}
+
+/// No error quotes it, because it may be a secret in the wrong place.
+#[derive(Clone, Copy)]
+struct Value<'a> {
+    origin: &'static str,
+    value: &'a OsString,
+}
+
+impl Value<'_> {
+    fn text(self) -> Result<String, String> {
+        self.value.to_str().map(str::to_owned).ok_or_else(|| "it isn't UTF-8".to_owned())
+    }
+
+    /// With a stray character, it would name other locks, and exclude nobody.
+    fn prefix(self) -> Result<String, String> {
+        let text = self.text()?;
+        let why = if text.contains(" #") {
+            "it has a comment, which would be part of the lock's name; move that to a line of its own"
+        } else if text.contains('\r') {
+            "it has a carriage return; convert the file that it comes from to Unix line endings"
+        } else if text.contains('\u{feff}') || unquoted(&text) != text {
+            "it has a byte order mark, white space or quotes, which would be part of the lock's name; remove them"
+        } else {
+            return Ok(text);
+        };
+        Err(why.to_owned())
+    }
+
+    fn number<T: std::str::FromStr<Err = std::num::ParseIntError>>(self) -> Result<T, String> {
+        self.text()?.parse().map_err(|error: T::Err| error.to_string())
+    }
+
+    fn duration(self) -> Result<Duration, String> {
+        let text = self.text()?;
+        // To humantime that is a month, and in ISO 8601 a minute.
+        if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+            return Err("it has the unknown unit `M`; write `m` for minutes".to_owned());
+        }
+        // The command takes a number for seconds, as `flock` does. In a file, it might as well mean milliseconds.
+        let seconds = text.parse().ok().filter(|_| self.origin.starts_with("DISTLOCK_"));
+        let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        let duration = duration.or_else(|| humantime::parse_duration(&text).ok());
+        duration.ok_or_else(|| "write a time with its unit, such as 500ms, 30s, 5m or 24h".to_owned())
+    }
+
+    #[allow(clippy::unnecessary_wraps, reason = "it has the form of the other parsers")]
+    fn file(self, option: &'static str) -> Result<Pem, String> {
+        Ok(Pem::file(option, self.origin, self.value))
+    }
+}
+
+/// The URL may have a password.
+impl fmt::Debug for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Config { owner, ttl, wait, retry, .. } = self;
+        let mut fields = f.debug_struct("Config");
+        fields.field("owner", owner).field("ttl", ttl).field("wait", wait).field("retry", retry).finish_non_exhaustive()
+    }
+}
+
+#[cfg(feature = "idempotent")]
+impl<'de> serde::Deserialize<'de> for Config {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Config, D::Error> {
+        use serde::de::Error;
+        use serde_json::{Map, Value};
+
+        let mut config = Config::default();
+        for (given, value) in Map::deserialize(deserializer)? {
+            let name = Config::NAMES.iter().find(|name| **name == given);
+            let name = name.ok_or_else(|| Error::unknown_field(&given, Config::NAMES))?;
+            let wrong = |why: &str| Error::custom(format!("invalid value of `{name}`: {why}"));
+            let text = match value {
+                Value::Null => continue,
+                Value::String(text) => text,
+                Value::Number(number) => number.to_string(),
+                _ => return Err(wrong("write a text or a number")),
+            };
+            // A template leaves a setting empty if its variable isn't set.
+            if let Some(value) = cleaned(text.into()) {
+                config.fill(name, name, &value).map_err(|why| wrong(&why))?;
+            }
+        }
+        Ok(config)
+    }
+}

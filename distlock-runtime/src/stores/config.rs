@@ -1,0 +1,178 @@
+//! What every store is made of: its URL, and the builder's settings.
+
+use std::fmt;
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::net::certificates::{Certificates, Pem};
+use super::net::credentials::{Credentials, CredentialsProvider};
+use super::net::url::take_parameters;
+use crate::LockError;
+use crate::error::invalid;
+use crate::store::StoreError;
+
+pub(crate) const PREFIX: &str = "lock:";
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The URL and the settings for a store with a [scheme of its own](crate::LockManager::register_store).
+///
+/// A store must refuse a prefix or a certificate that it can't use. Whoever has set one relies on it.
+#[derive(Clone, Default)]
+pub struct StoreConfig {
+    pub(super) url: String,
+    /// The `?prefix=` of the URL. Every store takes it, while only some have the builder's `prefix`.
+    pub(super) url_prefix: Option<String>,
+    pub(crate) prefix: Option<String>,
+    pub(crate) schema: Option<String>,
+    pub(crate) connect_timeout: Option<Duration>,
+    pub(crate) certificates: Certificates,
+    pub(crate) credentials: CredentialsProvider,
+    pub(crate) pool_size: Option<usize>,
+    pub(crate) replica_acks: u32,
+    pub(crate) skipped_checks: Vec<ServerCheck>,
+}
+
+impl StoreConfig {
+    /// Returns the URL without the parameters `prefix`, `cacert`, `cert` and `key`. It may have a password, so quote it in no error.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the prefix of the URL or the builder. Lock managers with different prefixes share no lock.
+    pub fn prefix(&self) -> Option<&str> {
+        self.url_prefix.as_deref().or(self.prefix.as_deref())
+    }
+
+    /// Returns how long to wait for each answer while connecting.
+    pub fn connect_timeout(&self) -> Duration {
+        self.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
+    }
+
+    /// Asks the builder's [`credentials`](crate::LockManagerBuilder::credentials) callback, if there is one. Call it for each new connection.
+    ///
+    /// # Errors
+    ///
+    /// A transient one, if the callback fails or is too slow.
+    pub async fn credentials(&self) -> Result<Option<Credentials>, StoreError> {
+        self.credentials.fetch(self.connect_timeout()).await
+    }
+
+    /// Returns the certificate authorities to trust, in PEM. It reads their file again, so call it for each new connection.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`] if a file can't be used any more.
+    pub fn root_certificates(&self) -> Result<Option<Vec<u8>>, LockError> {
+        Ok(self.certificates.read()?.roots.map(|roots| roots.text))
+    }
+
+    /// Returns the client certificate and its private key in the same way.
+    ///
+    /// # Errors
+    ///
+    /// As for [`root_certificates`](Self::root_certificates).
+    #[allow(clippy::type_complexity)]
+    pub fn client_certificate(&self) -> Result<Option<(Vec<u8>, Vec<u8>)>, LockError> {
+        Ok(self.certificates.read()?.client.map(|(certificate, key)| (certificate.text, key.text)))
+    }
+
+    /// Adds a URL, and takes out the parameters that all stores have.
+    pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
+        let (url, [prefix, roots, certificate, key]) = take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
+        if prefix.is_some() && self.prefix.is_some() && prefix != self.prefix {
+            return Err(invalid("prefix", "the URL has another one; remove one of them"));
+        }
+        if let Some(path) = roots {
+            self.certificates.roots = Some(Pem::file("url", "cacert", path));
+        }
+        match (certificate, key) {
+            (Some(certificate), Some(key)) => {
+                self.certificates.client = Some((Pem::file("url", "cert", certificate), Pem::file("url", "key", key)));
+            }
+            (None, None) => {}
+            _ => return Err(invalid("url", "`cert` and `key` belong together, and one of them is missing")),
+        }
+        Ok(StoreConfig { url, url_prefix: prefix, ..self })
+    }
+
+    /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored ones.
+    pub(super) fn check(&self, store: &str, uses: &[Setting], ignores: &[Setting]) -> Result<(), LockError> {
+        let changed = [
+            self.prefix.as_ref().map(|_| (Setting::Prefix, "prefix")),
+            self.schema.as_ref().map(|_| (Setting::Schema, "schema")),
+            self.connect_timeout.map(|_| (Setting::ConnectTimeout, "connect_timeout")),
+            self.certificates.option().map(|option| (Setting::Tls, option)),
+            self.credentials.0.as_ref().map(|_| (Setting::Credentials, "credentials")),
+            self.pool_size.map(|_| (Setting::PoolSize, "pool_size")),
+            (self.replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
+            self.skipped_checks.first().map(|_| (Setting::SkipCheck, "skip_check")),
+        ];
+        for (setting, option) in changed.into_iter().flatten().filter(|(setting, _)| !uses.contains(setting)) {
+            if !ignores.contains(&setting) {
+                return Err(invalid(option, format!("{store} doesn't have it; {}", setting.purpose())));
+            }
+            warn!(target: "distlock", "the builder's `{option}` has no effect on {store}");
+        }
+        Ok(())
+    }
+
+    pub(crate) fn of(url: &str) -> Result<StoreConfig, LockError> {
+        StoreConfig::default().with_url(url)
+    }
+}
+
+impl fmt::Debug for StoreConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreConfig").field("prefix", &self.prefix()).finish_non_exhaustive()
+    }
+}
+
+/// A setting of Redis that a lock manager checks when it connects. If the setting is dangerous, the log has one warning.
+///
+/// [`skip_check`](crate::LockManagerBuilder::skip_check) turns a check off. The first four need the right `+info`. Without it, they find nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ServerCheck {
+    /// Whether the server is older than the versions that distlock is tested with.
+    Version,
+    /// Whether the server is a replica, which refuses locks.
+    Role,
+    /// Whether the server deletes keys when its memory is short (`maxmemory-policy`). These may be locks that are held.
+    Eviction,
+    /// Whether the server forgets locks that are held when it restarts (`appendonly no`). This check finds nothing while the server is
+    /// loading its data.
+    Persistence,
+    /// Whether a Valkey runs without its module for Lua. Then only plain locks work.
+    Scripts,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setting {
+    Prefix,
+    Schema,
+    ConnectTimeout,
+    Tls,
+    Credentials,
+    PoolSize,
+    ReplicaAcks,
+    SkipCheck,
+}
+
+impl Setting {
+    fn purpose(self) -> &'static str {
+        match self {
+            Setting::Prefix => {
+                "it is for Redis and etcd; every store takes `?prefix=` in its URL, and PostgreSQL also has `schema`"
+            }
+            Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
+            Setting::PoolSize => "only PostgreSQL has a connection pool",
+            Setting::ConnectTimeout | Setting::Credentials => "it is for stores that distlock connects to",
+            Setting::Tls => {
+                "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or `postgres://`"
+            }
+            Setting::ReplicaAcks => "it is for the replicas of Redis; PostgreSQL has `synchronous_standby_names`",
+            Setting::SkipCheck => "these checks are for Redis",
+        }
+    }
+}

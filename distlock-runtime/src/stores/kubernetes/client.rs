@@ -1,0 +1,149 @@
+//! Sends requests over HTTP/2, or over HTTP/1.1 to a proxy that has nothing else.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use http::request::Builder;
+use http::{HeaderMap, Method, Request, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use tokio::runtime::Handle;
+
+use crate::gauge::Gauge;
+use crate::store::StoreError;
+use crate::stores::coordination::Reply;
+use crate::stores::net::dial;
+use crate::stores::net::http2::{
+    BAD_TOKEN, Broken, Driver, Http2, LONGEST_BODY, Peer, Response, Stream, USER_AGENT, broken, read_into, unprocessed,
+};
+use crate::stores::net::link::Task;
+use crate::stores::net::target::Target;
+
+/// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters poll.
+const MOST_CONNECTIONS: usize = 32;
+
+type Sender = SendRequest<Full<Bytes>>;
+
+pub(super) enum Client {
+    Http2(Http2),
+    Http1(Http1),
+}
+
+/// Each request has a connection to itself, and all lead to the same address.
+pub(super) struct Http1 {
+    target: Arc<Target>,
+    peer: Peer,
+    idle: Mutex<Vec<Sender>>,
+    watches: Gauge,
+    /// That of the store's thread, which drives all connections.
+    runtime: Handle,
+}
+
+impl Client {
+    pub(super) async fn open(stream: Stream, target: &Arc<Target>) -> Reply<(Client, Driver)> {
+        if stream.is_http2 {
+            return Http2::open(stream).await.map(|(http, driver)| (Client::Http2(http), driver));
+        }
+        let peer = stream.peer.clone();
+        let idle = Mutex::new(vec![sender(stream).await?]);
+        let http = Http1 { target: target.clone(), peer, idle, watches: Gauge::default(), runtime: Handle::current() };
+        Ok((Client::Http1(http), tokio::spawn(pending())))
+    }
+
+    pub(super) fn request(&self, method: Method, path: &str) -> Builder {
+        match self {
+            Client::Http2(http) => http.request(method, path),
+            Client::Http1(http) => {
+                let request = Request::builder().method(method).uri(path).header("user-agent", USER_AGENT);
+                request.header("host", http.peer.host.to_string())
+            }
+        }
+    }
+
+    pub(super) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
+        let http = match self {
+            Client::Http2(http) => return http.call(request, body).await,
+            Client::Http1(http) => http,
+        };
+        let (response, sender) = http.send(request, body).await?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, LONGEST_BODY).collect().await.map_err(broken)?.to_bytes().into();
+        let mut idle = http.idle();
+        if idle.len() < MOST_CONNECTIONS {
+            idle.push(sender);
+        }
+        Ok(Response { status: head.status, headers: head.headers, body })
+    }
+
+    /// Calls `on_event` when the watch has begun, and for each chunk. Returns the head of the answer when that ends.
+    pub(super) async fn watch(&self, request: Builder, on_event: impl Fn()) -> Option<(StatusCode, HeaderMap)> {
+        let head = match self {
+            Client::Http2(http) => {
+                let _counted = http.admit_watch()?;
+                let (response, _open) = http.send(request, Bytes::new(), true).await.ok()?;
+                let (head, mut events) = response.await.ok()?.into_parts();
+                let mut goes_on = head.status.is_success();
+                while goes_on {
+                    on_event();
+                    goes_on = read_into(&mut events, &mut Vec::new()).await.ok()?;
+                }
+                head
+            }
+            Client::Http1(http) => {
+                let _counted = (http.watches.get() < MOST_CONNECTIONS).then(|| http.watches.count())?;
+                let (response, _open) = http.send(request, Bytes::new()).await.ok()?;
+                let (head, mut events) = response.into_parts();
+                let mut goes_on = head.status.is_success();
+                while goes_on {
+                    on_event();
+                    goes_on = events.frame().await.transpose().ok()?.is_some();
+                }
+                head
+            }
+        };
+        Some((head.status, head.headers))
+    }
+}
+
+impl Http1 {
+    async fn send(&self, request: Builder, body: Bytes) -> Result<(http::Response<Incoming>, Sender), Broken> {
+        let request = request.body(Full::new(body)).map_err(|_| broken(BAD_TOKEN))?;
+        let idle = {
+            let mut idle = self.idle();
+            idle.retain(|sender| !sender.is_closed());
+            idle.pop()
+        };
+        let mut sender = if let Some(sender) = idle { sender } else { self.connect().await? };
+        sender.ready().await.map_err(unprocessed)?;
+        match sender.try_send_request(request).await {
+            Ok(response) => Ok((response, sender)),
+            Err(error) if error.message().is_some() => Err(unprocessed(error.into_error())),
+            Err(error) => Err(broken(error.into_error())),
+        }
+    }
+
+    async fn connect(&self) -> Result<Sender, Broken> {
+        let (target, peer) = (self.target.clone(), self.peer.clone());
+        let connecting = self.runtime.spawn(async move {
+            let tcp = dial::connect(peer.address).await.map_err(unprocessed)?;
+            sender(target.secure(&peer.host, tcp).await.map_err(unprocessed)?).await.map_err(unprocessed)
+        });
+        let _task = Task::of(&connecting);
+        connecting.await.map_err(unprocessed)?
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Sender>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The connection ends when its sender is dropped.
+async fn sender(Stream { socket, peer, .. }: Stream) -> Reply<Sender> {
+    let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
+    let (sender, connection) = handshake(TokioIo::new(socket)).await.map_err(failed)?;
+    tokio::spawn(connection);
+    Ok(sender)
+}

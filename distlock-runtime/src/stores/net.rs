@@ -1,0 +1,20 @@
+//! The one way to reach a server: from its URL to a connection that is replaced when it breaks.
+
+// Each store uses a part of this.
+#![cfg_attr(
+    not(all(feature = "postgres", feature = "etcd", feature = "zookeeper", feature = "kubernetes")),
+    allow(dead_code, unused_imports)
+)]
+
+#[cfg(any(feature = "etcd", feature = "kubernetes"))]
+pub(super) mod http2;
+pub(super) mod link;
+pub(super) mod reconnect;
+pub(super) mod target;
+pub(super) mod dial;
+pub(super) mod tls;
+pub(super) mod certificates;
+pub(super) mod credentials;
+pub(super) mod url;
+
+type Reply<T> = Result<T, crate::store::StoreError>;

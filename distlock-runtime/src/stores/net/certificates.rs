@@ -1,0 +1,102 @@
+//! Certificates and keys in PEM, as texts or as files that may be rotated.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::PathBuf;
+
+use crate::LockError;
+use crate::error::invalid;
+use crate::text::OneLine;
+
+/// A system's whole bundle has a tenth of this.
+const LONGEST_FILE: u64 = 4 << 20;
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct Certificates {
+    /// The authorities to trust, instead of those that the system trusts.
+    pub(crate) roots: Option<Pem>,
+    /// Our own certificate with its chain, and its key.
+    pub(crate) client: Option<(Pem, Pem)>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Pem {
+    option: &'static str,
+    /// The parameter or the variable that names the file, and its path.
+    file: Option<(&'static str, PathBuf)>,
+    /// Of a file, what was read last.
+    pub(crate) text: Vec<u8>,
+}
+
+impl Pem {
+    pub(crate) fn text(option: &'static str, text: Vec<u8>) -> Pem {
+        Pem { option, file: None, text }
+    }
+
+    pub(crate) fn file(option: &'static str, name: &'static str, path: impl Into<PathBuf>) -> Pem {
+        Pem { option, file: Some((name, path.into())), text: Vec::new() }
+    }
+
+    /// A pipe can be read only once, and a file may be missing while it is rotated.
+    fn read(&mut self) -> Result<(), LockError> {
+        if let Some((_, path)) = self.file.as_ref().filter(|(_, path)| self.text.is_empty() || path.is_file()) {
+            self.text.clear();
+            match File::open(path).and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text)) {
+                Ok(length) if length as u64 > LONGEST_FILE => return Err(self.wrong("it is larger than 4 MiB")),
+                Ok(_) => {}
+                Err(error) => return Err(self.wrong(&format!("it can't be read: {error}"))),
+            }
+        }
+        if self.text.starts_with("\u{feff}".as_bytes()) {
+            self.text.drain(..3);
+        }
+        Ok(())
+    }
+
+    /// The error quotes nothing of the text, nor a path that may be a pasted key or a part of a password.
+    pub(crate) fn wrong(&self, reason: &str) -> LockError {
+        let Some((name, path)) = &self.file else { return invalid(self.option, reason) };
+        let path = path.to_string_lossy();
+        let may_be_secret = path.len() > 200 || path.contains("-----") || path.contains('@');
+        let path = if may_be_secret { String::new() } else { format!(" `{}`", OneLine(&path)) };
+        let name = if *name == self.option { String::new() } else { format!(" of `{name}`") };
+        invalid(self.option, format!("the file{path}{name}: {reason}"))
+    }
+}
+
+impl Certificates {
+    fn first(&self) -> Option<&Pem> {
+        self.roots.as_ref().or(self.client.as_ref().map(|(certificate, _)| certificate))
+    }
+
+    /// The option of the builder that was used, if any.
+    pub(crate) fn option(&self) -> Option<&'static str> {
+        self.first().map(|pem| pem.option)
+    }
+
+    /// Refuses certificates where they would be ignored, because whoever sets one relies on it.
+    pub(crate) fn none_for(&self, reason: &str) -> Result<(), LockError> {
+        self.first().map_or(Ok(()), |pem| Err(pem.wrong(reason)))
+    }
+
+    /// Reads the files, and checks all texts.
+    pub(crate) fn read(&self) -> Result<Certificates, LockError> {
+        let mut read = self.clone();
+        let client = read.client.iter_mut().flat_map(|(certificate, key)| [certificate, key]);
+        read.roots.iter_mut().chain(client).try_for_each(Pem::read)?;
+        #[cfg(feature = "tls")]
+        read.check()?;
+        Ok(read)
+    }
+}
+
+/// Explains an error of rustls about a certificate that OpenSSL accepts.
+pub(crate) fn hint(error: &str) -> &'static str {
+    if error.contains("UnsupportedCertVersion") {
+        "; the certificate is X.509 version 1: issue one of version 3, with a `subjectAltName`"
+    } else if error.contains("CaUsedAsEndEntity") {
+        "; the server uses the certificate of an authority as its own: issue one with `basicConstraints=CA:FALSE`"
+    } else {
+        ""
+    }
+}

@@ -1,0 +1,207 @@
+//! HTTP/2, for etcd's gRPC and for the Kubernetes API.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use http::request::Builder;
+use http::{HeaderMap, Method, Request, StatusCode};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsConnector;
+
+use super::Reply;
+use super::certificates::hint;
+use super::dial::{dial, first_of, handshake};
+use super::link::Task;
+use super::target::Target;
+use super::url::Host;
+use crate::gauge::{Counted, Gauge};
+use crate::store::StoreError;
+
+/// How many bytes of one answer may be in flight.
+pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
+
+/// No answer that distlock asks for is nearly as long.
+pub(crate) const LONGEST_BODY: usize = 256 << 20;
+
+/// The error of `http` would quote the header.
+pub(crate) const BAD_TOKEN: &str = "the token has characters that HTTP doesn't allow";
+
+pub(crate) const USER_AGENT: &str = concat!("distlock/", env!("CARGO_PKG_VERSION"));
+
+pub(crate) struct Http2 {
+    sender: SendRequest<Bytes>,
+    origin: String,
+    watches: Gauge,
+    _task: Task,
+}
+
+/// Ends with the connection.
+pub(crate) type Driver = JoinHandle<()>;
+
+pub(crate) struct Response {
+    pub(crate) status: StatusCode,
+    /// With the trailers.
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Vec<u8>,
+}
+
+/// Why a request has no answer.
+pub(crate) struct Broken {
+    pub(crate) why: String,
+    /// Whether the server hasn't looked at the request, so that it can be sent again. It has crossed a GOAWAY, or its stream was refused.
+    pub(crate) is_unprocessed: bool,
+}
+
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Send> Socket for T {}
+
+/// A connection after its TLS handshake.
+pub(crate) struct Stream {
+    pub(crate) socket: Pin<Box<dyn Socket>>,
+    pub(crate) peer: Peer,
+    /// Whether ALPN has chosen HTTP/2.
+    pub(crate) is_http2: bool,
+}
+
+#[derive(Clone)]
+pub(crate) struct Peer {
+    pub(crate) host: Host,
+    pub(crate) address: SocketAddr,
+    /// Such as `etcd at host:2379`.
+    pub(crate) name: String,
+    scheme: &'static str,
+}
+
+impl Target {
+    /// Connects to the first server that passes `greet`. It begins at `next`, and leaves that behind the server that it chose.
+    pub(crate) async fn connect<C, F: Future<Output = Reply<C>>>(
+        &self,
+        next: &AtomicUsize,
+        greet: impl Fn(Stream) -> F,
+    ) -> Reply<C> {
+        let greet = &greet;
+        let mut hosts: Vec<_> = self.hosts.iter().cloned().enumerate().collect();
+        hosts.rotate_left(next.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
+        let open = |(index, host): (usize, Host)| async move {
+            let host = &host;
+            let failed = |error| self.not_connected(host, &error);
+            let dialed = dial((host.name.as_str(), host.port), failed, |tcp| async move {
+                greet(self.secure(host, tcp).await?).await
+            });
+            // A server that is silent has no error.
+            let greeted = handshake(self.connect_timeout, dialed).await.ok_or(None)?.map_err(StoreError::of_all)?;
+            next.store(index + 1, Ordering::Relaxed);
+            Ok::<_, Option<StoreError>>(greeted)
+        };
+        first_of(hosts, open).await.map_err(|errors| self.unreachable(errors.into_iter().flatten().collect()))
+    }
+
+    pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Reply<Stream> {
+        let failed = |error: &dyn Display| self.not_connected(host, &format_args!("TLS: {error}"));
+        let address = tcp.peer_addr().map_err(|error| self.not_connected(host, &error))?;
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let peer = Peer { host: host.clone(), address, name: format!("{} at {host}", self.store), scheme };
+        let Some(tls) = &self.tls else { return Ok(Stream { socket: Box::pin(tcp), peer, is_http2: false }) };
+        let connector = TlsConnector::from(tls.config().map_err(|error| StoreError::permanent(error.to_string()))?);
+        let name = ServerName::try_from(host.name.clone()).map_err(|error| failed(&error))?;
+        let socket = connector.connect(name, tcp).await.map_err(|error| failed(&error))?;
+        let is_http2 = socket.get_ref().1.alpn_protocol() == Some(b"h2");
+        Ok(Stream { socket: Box::pin(socket), peer, is_http2 })
+    }
+
+    fn not_connected(&self, host: &Host, why: &dyn Display) -> StoreError {
+        let why = why.to_string();
+        let fix = match &why {
+            _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
+            _ if why.contains("handshake eof") => "; check whether this port has TLS",
+            _ => hint(&why),
+        };
+        let text = format!("{} at {host} could not be connected to ({why}){fix}", self.store);
+        if why.to_ascii_lowercase().contains("certificate") {
+            StoreError::permanent(text)
+        } else {
+            StoreError::transient(text)
+        }
+    }
+}
+
+impl Http2 {
+    pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Reply<(Http2, Driver)> {
+        let mut builder = h2::client::Builder::new();
+        // A watch that nobody polls must not use up the connection's window, and each that ends is a reset.
+        builder.initial_connection_window_size(1 << 30).initial_window_size(STREAM_WINDOW);
+        builder.max_concurrent_reset_streams(4_096).max_local_error_reset_streams(None).enable_push(false);
+        let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", peer.name));
+        let (sender, connection) = builder.handshake(socket).await.map_err(failed)?;
+        let driver = tokio::spawn(async { drop(connection.await) });
+        let origin = format!("{}://{}", peer.scheme, peer.host);
+        Ok((Http2 { sender, origin, watches: Gauge::default(), _task: Task::of(&driver) }, driver))
+    }
+
+    pub(crate) fn request(&self, method: Method, path: &str) -> Builder {
+        let request = Request::builder().method(method).uri(format!("{}{path}", self.origin));
+        request.header("user-agent", USER_AGENT)
+    }
+
+    /// Counts a watch. A proxy may allow few streams, so watches get half of them, and renewals always have one.
+    pub(crate) fn admit_watch(&self) -> Option<Counted> {
+        (self.watches.get() < self.sender.current_max_send_streams() / 2).then(|| self.watches.count())
+    }
+
+    /// Sends a request, and reads its whole answer.
+    pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
+        let (response, _stream) = self.send(request, body, true).await?;
+        let (head, mut stream) = response.await.map_err(unsent)?.into_parts();
+        let mut response = Response { status: head.status, headers: head.headers, body: Vec::new() };
+        while read_into(&mut stream, &mut response.body).await? {}
+        response.headers.extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
+        Ok(response)
+    }
+
+    /// Begins a request. Unless `is_whole`, it goes on until both results are dropped.
+    pub(crate) async fn send(
+        &self,
+        request: Builder,
+        body: Bytes,
+        is_whole: bool,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), Broken> {
+        let request = request.body(()).map_err(|_| broken(BAD_TOKEN))?;
+        let mut sender = self.sender.clone().ready().await.map_err(unprocessed)?;
+        let (response, mut stream) = sender.send_request(request, body.is_empty() && is_whole).map_err(unsent)?;
+        if !body.is_empty() {
+            // A server may answer before it has read the body.
+            let _ = stream.send_data(body, is_whole);
+        }
+        Ok((response, stream))
+    }
+}
+
+/// Appends the next chunk of a body. Returns `false` at its end.
+pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Result<bool, Broken> {
+    let Some(chunk) = stream.data().await.transpose().map_err(broken)? else { return Ok(false) };
+    stream.flow_control().release_capacity(chunk.len()).map_err(broken)?;
+    body.extend_from_slice(&chunk);
+    if body.len() > LONGEST_BODY { Err(broken("the answer is too long")) } else { Ok(true) }
+}
+
+fn unsent(error: h2::Error) -> Broken {
+    let refusal = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+    if error.is_remote() && error.reason() == Some(refusal) { unprocessed(error) } else { broken(error) }
+}
+
+pub(crate) fn unprocessed(why: impl Display) -> Broken {
+    Broken { is_unprocessed: true, ..broken(why) }
+}
+
+pub(crate) fn broken(why: impl Display) -> Broken {
+    Broken { why: why.to_string(), is_unprocessed: false }
+}

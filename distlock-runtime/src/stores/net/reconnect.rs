@@ -1,0 +1,49 @@
+//! One attempt to connect at a time, which all callers share.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+/// `None` while the attempt is under way.
+pub(crate) type Outcome<C, E> = Option<Result<Arc<C>, E>>;
+
+pub(crate) trait Usable {
+    /// Whether new requests may use this connection.
+    fn is_usable(&self) -> bool;
+}
+
+/// The latest attempt. It counts as under way for as long as its sender lives.
+pub(crate) struct Reconnect<C, E>(Option<watch::Receiver<Outcome<C, E>>>);
+
+impl<C: Usable, E: Clone> Reconnect<C, E> {
+    pub(crate) fn new() -> Self {
+        Reconnect(None)
+    }
+
+    pub(crate) fn has_begun(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub(crate) fn connection(&self) -> Option<Arc<C>> {
+        self.0.as_ref()?.borrow().as_ref()?.as_ref().ok().filter(|connection| connection.is_usable()).cloned()
+    }
+
+    pub(crate) fn failure(&self) -> Option<E> {
+        self.0.as_ref()?.borrow().as_ref()?.as_ref().err().cloned()
+    }
+
+    /// Returns the attempt if it is under way, or has opened a connection that works.
+    pub(crate) fn current(&self) -> Option<watch::Receiver<Outcome<C, E>>> {
+        self.0.clone().filter(|attempt| match &*attempt.borrow() {
+            None => attempt.has_changed().is_ok(),
+            Some(outcome) => outcome.as_ref().is_ok_and(|connection| connection.is_usable()),
+        })
+    }
+
+    /// Begins another attempt, which the caller makes.
+    pub(crate) fn begin(&mut self) -> watch::Sender<Outcome<C, E>> {
+        let (sender, attempt) = watch::channel(None);
+        self.0 = Some(attempt);
+        sender
+    }
+}

@@ -1,0 +1,145 @@
+//! Where the servers are, and how to log in: `scheme://[user:password@]host[:port],..[/path][?name=value&..]`.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::Reply;
+use super::credentials::CredentialsProvider;
+use super::tls::{Tls, Trust};
+use super::url::{ENCODE, Host, Url, decoded};
+use crate::LockError;
+use crate::error::invalid;
+use crate::store::{Finding, StoreError};
+use crate::stores::config::StoreConfig;
+
+/// What a URL says.
+pub(crate) struct Parsed {
+    /// What stands between the login and the parameters.
+    pub(crate) location: String,
+    pub(crate) login: Option<(String, String)>,
+    pub(crate) parameters: HashMap<String, String>,
+}
+
+pub(crate) struct Target {
+    /// The name of the product, for messages.
+    pub(crate) store: &'static str,
+    /// There is at least one.
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) credentials: CredentialsProvider,
+    /// Whether a server may check our rights, by a login or a client certificate.
+    pub(crate) has_identity: bool,
+    login: Option<(String, String)>,
+}
+
+impl Parsed {
+    /// Splits a URL that may have the `known` parameters. No error quotes what may be a password.
+    pub(crate) fn new(url: &str, known: &[&str]) -> Result<Parsed, LockError> {
+        let url = Url::split(url);
+        if url.location.contains('@') || url.query.contains('@') {
+            return Err(invalid("url", format!("it has an `@` behind its hosts; {ENCODE}")));
+        }
+        let mut parameters = HashMap::new();
+        for parameter in url.parameters() {
+            if !known.contains(&parameter.name) {
+                return Err(parameter.unsupported());
+            }
+            parameters.insert(parameter.name.to_owned(), decoded(parameter.value)?);
+        }
+        let login = url.credentials.map(|login| login.split_once(':').unwrap_or((login, "")));
+        let login =
+            login.map(|(user, password)| Ok::<_, LockError>((decoded(user)?, decoded(password)?))).transpose()?;
+        Ok(Parsed { location: url.location.to_owned(), login, parameters })
+    }
+}
+
+impl Target {
+    /// `tls` has the protocols to offer, if the URL asks for TLS.
+    pub(crate) fn new(
+        store: &'static str,
+        hosts: Vec<Host>,
+        tls: Option<&'static [&'static str]>,
+        url: &Parsed,
+        config: &StoreConfig,
+    ) -> Result<Target, LockError> {
+        let StoreConfig { certificates, credentials, .. } = config;
+        if tls.is_none() {
+            certificates
+                .none_for(&format!("the URL asks for no TLS; begin it with `{}s://`", store.to_ascii_lowercase()))?;
+        }
+        Ok(Target {
+            store,
+            hosts,
+            tls: tls.map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols)).transpose()?,
+            connect_timeout: config.connect_timeout(),
+            credentials: credentials.clone(),
+            has_identity: url.login.is_some() || credentials.0.is_some() || certificates.client.is_some(),
+            login: url.login.clone(),
+        })
+    }
+
+    pub(crate) fn transport(&self) -> Finding {
+        let fix = format!("turn TLS on at the servers, and write `{}s://`", self.store.to_ascii_lowercase());
+        Finding::of_transport(self.tls.is_some(), self.hosts.iter().map(|host| host.name.as_str()), &fix)
+    }
+
+    /// Explains why no server was connected to. What somebody has to fix says more than a server that is down.
+    pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
+        if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
+            return errors.swap_remove(permanent);
+        }
+        let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
+        if errors.len() < self.hosts.len() {
+            reasons.push(format!(
+                "{self} did not answer within {:?}; a server without a quorum doesn't either",
+                self.connect_timeout
+            ));
+        }
+        reasons.sort();
+        StoreError::transient(reasons.join("; "))
+    }
+
+    /// The user and the password, from the callback or else from the URL.
+    pub(crate) async fn login(&self) -> Reply<Option<(String, String)>> {
+        let Some(credentials) = self.credentials.fetch(self.connect_timeout).await? else {
+            return Ok(self.login.clone());
+        };
+        let user = credentials.user.or_else(|| self.login.clone().map(|(user, _)| user));
+        let no_user = || StoreError::permanent("neither the URL nor the `credentials` callback names a user");
+        Ok(Some((user.ok_or_else(no_user)?, credentials.password)))
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let hosts: Vec<_> = self.hosts.iter().map(Host::to_string).collect();
+        write!(f, "{} at {}", self.store, hosts.join(","))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::net::url::random_password;
+
+    #[test]
+    fn hosts_have_a_default_port() {
+        let hosts = Host::list("a, b.c:1,[::1]:2,[::2]", 9).unwrap();
+        assert_eq!(hosts.iter().map(Host::to_string).collect::<Vec<_>>(), ["a:9", "b.c:1", "[::1]:2", "[::2]:9"]);
+        for wrong in ["", "a,", "a:0", "a:b", "a:65536", "a b", "a/b"] {
+            assert!(Host::list(wrong, 9).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn no_part_of_a_password_is_shown() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..5_000 {
+            let url = format!("etcd://me:{}@host:1,other?prefix=a", random_password(&mut random));
+            let hosts = Parsed::new(&url, &["prefix"]).and_then(|parsed| Host::list(&parsed.location, 9));
+            assert!(!format!("{hosts:?}").contains("zq"), "{url}: {hosts:?}");
+        }
+    }
+}

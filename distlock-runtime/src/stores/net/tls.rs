@@ -1,0 +1,79 @@
+//! Encrypted connections, and whom they trust.
+
+#[cfg(feature = "tls")]
+mod config;
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+#[cfg(feature = "tls")]
+pub(crate) use self::config::provider;
+use super::certificates::Certificates;
+use crate::LockError;
+
+/// Whom to trust. The first two are what `psql` does unless it's told otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// The connection is encrypted, and the server may be anybody.
+    Anybody,
+    /// A known authority has signed the server's certificate.
+    Authority,
+    /// The certificate is also for the name of this host.
+    AuthorityAndName,
+}
+
+pub(crate) struct Tls {
+    pub(crate) trust: Trust,
+    /// These are offered by ALPN.
+    protocols: &'static [&'static str],
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    certificates: Certificates,
+    is_outdated: bool,
+    /// Reading the system's roots takes milliseconds, so this is kept until a file changes.
+    #[cfg(feature = "tls")]
+    config: Option<Arc<rustls::ClientConfig>>,
+}
+
+impl Tls {
+    pub(crate) fn new(
+        trust: Trust,
+        certificates: &Certificates,
+        protocols: &'static [&'static str],
+    ) -> Result<Tls, LockError> {
+        Ok(Tls {
+            trust,
+            protocols,
+            state: Mutex::new(State { certificates: certificates.read()?, ..State::default() }),
+        })
+    }
+
+    /// Reads the files again. While they can't be used, as when the key is rotated and its certificate isn't yet, the old ones stay.
+    pub(crate) fn certificates(&self) -> Certificates {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        match state.certificates.read() {
+            Ok(read) if read == state.certificates => state.is_outdated = false,
+            Ok(certificates) => *state = State { certificates, ..State::default() },
+            Err(_) if state.is_outdated => {}
+            Err(error) => {
+                state.is_outdated = true;
+                tracing::warn!(target: "distlock", %error, "new certificates can't be used, so the old ones stay");
+            }
+        }
+        state.certificates.clone()
+    }
+
+    #[cfg(feature = "tls")]
+    pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
+        self.certificates();
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(config) = &state.config {
+            return Ok(config.clone());
+        }
+        let mut config = config::config(self.trust, &state.certificates)?;
+        config.alpn_protocols = self.protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+        Ok(state.config.insert(Arc::new(config)).clone())
+    }
+}

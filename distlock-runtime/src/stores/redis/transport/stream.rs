@@ -1,0 +1,74 @@
+//! Connects to a server, for commands, for a subscription or for a sentinel.
+
+use redis::io::tcp::socket2::SockRef;
+use redis::{Client, ConnectionAddr, RedisError};
+use tokio::net::TcpStream;
+
+use crate::stores::net::dial::dial;
+use crate::stores::net::tls::Tls;
+use crate::stores::redis::protocol::errors::with_hint_at_start;
+
+pub(super) enum Stream {
+    Tcp(TcpStream),
+    #[cfg(unix)]
+    Unix(tokio::net::UnixStream),
+    #[cfg(feature = "tls")]
+    Tls(Box<tokio_rustls::client::TlsStream<TcpStream>>),
+    /// The `redis` crate has to connect, because only it knows the certificates: those of the application's client, or compiled-in roots.
+    OfTheCrate,
+}
+
+/// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
+pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
+    client: &Client,
+    tls: Option<&Tls>,
+    greet: impl Fn(Stream) -> F,
+) -> Result<T, RedisError> {
+    let info = client.get_connection_info();
+    let greet = &greet;
+    let (host, port, tls) = match (info.addr(), tls) {
+        (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
+        (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) => (host, *port, Some(tls)),
+        #[cfg(unix)]
+        (ConnectionAddr::Unix(path), _) => {
+            let stream = Stream::Unix(tokio::net::UnixStream::connect(path).await?);
+            return greet(stream).await.map_err(|error| with_hint_at_start(error, client));
+        }
+        _ => return greet(Stream::OfTheCrate).await.map_err(|error| with_hint_at_start(error, client)),
+    };
+    let greet_address = |tcp: TcpStream| async move {
+        if let Some(keepalive) = info.tcp_settings().keepalive() {
+            SockRef::from(&tcp).set_tcp_keepalive(keepalive)?;
+        }
+        #[cfg(target_os = "linux")]
+        SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
+        greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Stream::Tcp(tcp) }).await
+    };
+    dial((host.as_str(), port), RedisError::from, greet_address).await.map_err(|errors| {
+        // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
+        let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
+        with_hint_at_start(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()), client)
+    })
+}
+
+#[cfg(feature = "tls")]
+async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Stream> {
+    let has_own_roots = tls.certificates().roots.is_some();
+    let (config, name) = match (tls.config(), host.to_owned().try_into()) {
+        (Ok(config), Ok(name)) => (config, name),
+        _ if has_own_roots => return Err(std::io::Error::other("TLS can't be set up for the name of this host")),
+        _ => return Ok(Stream::OfTheCrate),
+    };
+    let unknown = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
+    match tokio_rustls::TlsConnector::from(config).connect(name, tcp).await {
+        Err(error) if !has_own_roots && error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown) => {
+            Ok(Stream::OfTheCrate)
+        }
+        stream => Ok(Stream::Tls(Box::new(stream?))),
+    }
+}
+
+#[cfg(not(feature = "tls"))]
+fn secure(_: &Tls, _: &str, _: TcpStream) -> std::future::Ready<std::io::Result<Stream>> {
+    std::future::ready(Ok(Stream::OfTheCrate))
+}

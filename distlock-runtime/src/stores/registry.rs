@@ -1,0 +1,129 @@
+//! Chooses the store by the scheme of its URL.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+
+use tracing::warn;
+
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck, Tls};
+use super::config::{Setting, StoreConfig};
+use super::net::url::unquoted;
+use super::{MemoryStore, redis};
+use crate::LockError;
+use crate::error::invalid;
+use crate::store::Store;
+
+pub(crate) type Opened = Result<Arc<dyn Store>, LockError>;
+type Open = Arc<dyn Fn(&StoreConfig) -> Opened + Send + Sync>;
+
+/// Each scheme has the name of its feature.
+macro_rules! with_feature {
+    ($feature:literal, $store:ident) => {
+        |config| {
+            #[cfg(feature = $feature)]
+            return super::$store::open(config);
+            #[cfg(not(feature = $feature))]
+            (config, Err(invalid("url", concat!("`", $feature, "://` needs the feature `", $feature, "` of distlock"))))
+                .1
+        }
+    };
+}
+
+static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
+    let built_in: [(&[&str], Open); 6] = [
+        (redis::SCHEMES, Arc::new(redis::open)),
+        (&["postgres", "postgresql"], Arc::new(with_feature!("postgres", postgres))),
+        (&["etcd", "etcds"], Arc::new(with_feature!("etcd", etcd))),
+        (&["zookeeper", "zookeepers"], Arc::new(with_feature!("zookeeper", zookeeper))),
+        (&["kubernetes"], Arc::new(with_feature!("kubernetes", kubernetes))),
+        (&["memory"], Arc::new(open_memory)),
+    ];
+    let all =
+        built_in.iter().flat_map(|(schemes, open)| schemes.iter().map(|scheme| ((*scheme).to_owned(), open.clone())));
+    Mutex::new(all.collect())
+});
+
+/// Tests swap the store and keep the rest of the builder, so these are no error without a server.
+const HARMLESS: &[Setting] = &[Prefix, ConnectTimeout, SkipCheck, Credentials, PoolSize];
+
+/// Where the locks are.
+pub(crate) enum Source {
+    Url(String),
+    /// The URLs of independent Redis servers.
+    Redlock(Vec<String>),
+    RedisClient(Box<::redis::Client>),
+    Store(Arc<dyn Store>),
+}
+
+impl Source {
+    /// Makes the store. Nothing is sent yet.
+    pub(crate) fn open(self, config: StoreConfig) -> Opened {
+        match self {
+            Source::Url(url) => open_url(unquoted(&url), config),
+            Source::Redlock(urls) => redis::open_redlock(&urls, &config),
+            Source::RedisClient(client) => redis::open_client(&client, &config),
+            Source::Store(store) => config.check("a store of your own", &[], HARMLESS).map(|()| store),
+        }
+    }
+}
+
+pub(crate) fn register(
+    scheme: &str,
+    open: impl Fn(&StoreConfig) -> Opened + Send + Sync + 'static,
+) -> Result<(), LockError> {
+    let scheme = scheme.to_ascii_lowercase();
+    let is_scheme = !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
+    let mut schemes = SCHEMES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !is_scheme || schemes.contains_key(&scheme) {
+        return Err(invalid("scheme", "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`"));
+    }
+    let name = format!("`{scheme}://`");
+    let checked = move |config: &StoreConfig| {
+        config.check(&name, &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize, SkipCheck])?;
+        open(&StoreConfig { certificates: config.certificates.read()?, ..config.clone() })
+    };
+    schemes.insert(scheme, Arc::new(checked));
+    Ok(())
+}
+
+fn open_url(url: &str, config: StoreConfig) -> Opened {
+    let scheme = url.split_once("://").map(|(scheme, _)| scheme).or(is_memory(url).then_some("memory"));
+    let schemes = SCHEMES.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    if let Some(open) = schemes.get(&scheme.unwrap_or_default().to_ascii_lowercase()) {
+        return open(&config.with_url(url)?);
+    }
+    // The error doesn't quote the URL, because it may have a password.
+    let known: Vec<_> = schemes.keys().map(|scheme| format!("`{scheme}://`")).collect();
+    Err(invalid("url", format!("it must begin with one of {}", known.join(", "))))
+}
+
+fn open_memory(config: &StoreConfig) -> Opened {
+    if !is_memory(config.url()) {
+        return Err(invalid("url", "`memory://` takes nothing behind it"));
+    }
+    config.check("`memory://`", &[], HARMLESS)?;
+    warn!(target: "distlock", "locks are kept in memory (`memory://`): they exclude nobody in another process");
+    Ok(Arc::new(MemoryStore::new()))
+}
+
+fn is_memory(url: &str) -> bool {
+    url.trim_end_matches('/').eq_ignore_ascii_case("memory:")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_whose_feature_is_off_names_it() {
+        for (feature, is_on) in [
+            ("etcd", cfg!(feature = "etcd")),
+            ("zookeeper", cfg!(feature = "zookeeper")),
+            ("kubernetes", cfg!(feature = "kubernetes")),
+        ] {
+            let error = open_url(&format!("{feature}://host?wrong=1"), StoreConfig::default()).unwrap_err().to_string();
+            let expected = if is_on { "`wrong`".to_owned() } else { format!("needs the feature `{feature}`") };
+            assert!(error.contains(&expected), "{error}");
+        }
+    }
+}
