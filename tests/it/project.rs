@@ -1,6 +1,6 @@
 //! Rules for the repository itself.
 
+mod files;
 mod layers;
 mod msrv;
 mod packages;
-mod tidy;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::tidy::{File, files, none_of};
+use super::files::{File, files, none_of};
 
 /// From the top down. A layer may import only what stands below it. So there is no circle among them.
 const LAYERS: &[&str] =

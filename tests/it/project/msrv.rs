@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
+use super::files::none_of;
 use super::packages::cargo;
-use super::tidy::none_of;
 
 /// Covers all features, examples and platforms. So Cargo may download crates that no build here has needed.
 #[test]

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use rstest::rstest;
 
-use super::tidy::none_of;
+use super::files::none_of;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
