@@ -2,9 +2,13 @@
 
 mod memory;
 mod redis;
+#[cfg(feature = "all-stores")]
 mod postgres;
+#[cfg(feature = "all-stores")]
 mod etcd;
+#[cfg(feature = "all-stores")]
 mod zookeeper;
+#[cfg(feature = "all-stores")]
 mod kubernetes;
 
 use async_trait::async_trait;
@@ -13,12 +17,10 @@ use futures_util::future::join_all;
 use harness::proxy::{Proxy, Way};
 use harness::server::free_port;
 
-pub(crate) use self::etcd::Etcd;
-pub(crate) use self::kubernetes::Kubernetes;
 pub(crate) use self::memory::Memory;
-pub(crate) use self::postgres::Postgres;
 pub(crate) use self::redis::Redis;
-pub(crate) use self::zookeeper::ZooKeeper;
+#[cfg(feature = "all-stores")]
+pub(crate) use self::{etcd::Etcd, kubernetes::Kubernetes, postgres::Postgres, zookeeper::ZooKeeper};
 use crate::context::connect_to;
 
 /// What a store may have, and a test may need.

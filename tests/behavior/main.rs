@@ -9,6 +9,7 @@
     clippy::indexing_slicing,
     reason = "a panic is how a test says what broke"
 )]
+#![cfg_attr(not(feature = "all-stores"), allow(dead_code, reason = "some tools serve only the other stores"))]
 
 mod suite;
 mod context;
@@ -28,29 +29,52 @@ use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
 use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared, Url};
-use crate::fixture::{Etcd, Fixture, Kubernetes, Memory, Postgres, Redis, Route, ZooKeeper};
+use crate::fixture::{Fixture, Memory, Redis, Route};
 use crate::suite::Test;
 
+const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
+
 fn stores() -> Vec<Store> {
-    const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
-    vec![
+    let stores = [
         Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| Memory::default()),
         Store::redis("redis", ALL, Options::default()),
-        Store::new("sentinel", ALL, Redis::sentinel),
-        Store::new("cluster", ALL, Redis::cluster),
-        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock),
-        Store::new("postgres", ALL, Postgres::single),
-        Store::new("pgbouncer", ALL, Postgres::pooled),
-        Store::redis("valkey", ALL, Options::default().valkey()),
-        Store::redis("redis8", ALL, Options::default().redis_8()),
-        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], Etcd::start),
-        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], ZooKeeper::start),
+    ];
+    #[cfg(feature = "all-stores")]
+    let stores = stores.into_iter().chain([
+        Store::new("sentinel", ALL, Redis::sentinel).variant(),
+        Store::new("cluster", ALL, Redis::cluster).variant(),
+        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant(),
+        Store::redis("valkey", ALL, Options::default().valkey()).variant(),
+        Store::redis("redis8", ALL, Options::default().redis_8()).variant(),
+        Store::new("postgres", ALL, fixture::Postgres::single),
+        Store::new("pgbouncer", ALL, fixture::Postgres::pooled).variant(),
+        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Etcd::start),
+        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::ZooKeeper::start),
         Store {
             is_missing: harness::kubernetes::is_missing(),
-            ..Store::new("kubernetes", &[Fencing, Servers, Url], Kubernetes::start)
+            ..Store::new("kubernetes", &[Fencing, Servers, Url], fixture::Kubernetes::start)
         },
-    ]
+    ]);
+    stores.into_iter().collect()
 }
+
+/// With `BEHAVIOR_SAMPLE=true`, a variant of a store runs only these tests: each kind of request, an outage and a restart.
+const SAMPLE: &[&str] = &[
+    "store::conformance",
+    "store::capabilities",
+    "renewal::every_lease_outlasts_its_ttl",
+    "loss::release_spares_the_successor",
+    "exclusion::under_contention",
+    "queue::fifo_across_modes",
+    "multi_key::opposite_orders_do_not_deadlock",
+    "fencing::after_release_and_expiry",
+    "idempotent::waiters_get_the_result",
+    "outages::acquire_fails_closed",
+    "outages::restart_keeps_locks_and_tokens",
+    "status::holders_and_waiters",
+    "revoke::frees_nothing_by_itself",
+    "command::migrate_and_doctor",
+];
 
 /// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps the load down.
 const THREADS: usize = 24;
@@ -66,15 +90,26 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(THREADS);
-    libtest_mimic::run(&arguments, schedule(stores())).exit_code()
+    let trials = schedule(stores());
+    // The build comes first, because it may take longer than a test's timeout.
+    #[cfg(feature = "all-stores")]
+    if !arguments.list && trials.iter().any(|it| it.name().contains("::command::") && !arguments.is_filtered_out(it)) {
+        std::sync::LazyLock::force(&suite::command::BINARY);
+    }
+    libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Interleaves the stores, and starts each at another test. That spreads the load evenly over the run.
+fn is_set(variable: &str) -> bool {
+    std::env::var(variable).is_ok_and(|value| value == "true")
+}
+
+/// Spreads each store's tests evenly over the run, and starts each store at another test. That spreads the load.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
-    let (offset, mut all) = (suite::all().count() / stores.len(), Vec::new());
+    let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
-        trials.rotate_left(index * offset);
-        all.extend(trials.into_iter().enumerate());
+        let length = trials.len();
+        trials.rotate_left(index * length / count);
+        all.extend(trials.into_iter().enumerate().map(|(position, trial)| (1_000 * position / length, trial)));
     }
     all.sort_by_key(|(position, _)| *position);
     all.into_iter().map(|(_, trial)| trial).collect()
@@ -86,6 +121,8 @@ struct Store {
     name: &'static str,
     capabilities: &'static [Capability],
     is_missing: bool,
+    /// Another topology or server of a store that is listed already.
+    is_variant: bool,
     start: Box<Start>,
     /// These servers start with the store's first test, and end with its last.
     shared: OnceCell<Arc<dyn Fixture>>,
@@ -99,7 +136,7 @@ impl Store {
     ) -> Store {
         let start =
             Box::new(move |route| start(route).map(|fixture| Arc::new(fixture) as Arc<dyn Fixture>).boxed_local());
-        Store { name, capabilities, is_missing: false, start, shared: OnceCell::new() }
+        Store { name, capabilities, is_missing: false, is_variant: false, start, shared: OnceCell::new() }
     }
 
     fn redis(name: &'static str, capabilities: &'static [Capability], options: Options) -> Store {
@@ -107,21 +144,31 @@ impl Store {
         Store { is_missing, ..Store::new(name, capabilities, move |route| Redis::single(options.clone(), route)) }
     }
 
+    fn variant(self) -> Store {
+        Store { is_variant: true, ..self }
+    }
+
     fn trials(self) -> Vec<Trial> {
-        let store = Arc::new(self);
-        if store.is_missing {
+        if self.is_missing {
             eprintln!(
-                "`{}` is not in target/tools, so its tests can't run; `cargo xtask needs` installs it",
-                store.name
+                "the server of `{}` is missing, so its tests can't run; `cargo xtask needs` installs it",
+                self.name
             );
         }
-        suite::all().map(|test| store.clone().trial(test)).collect()
+        let mut tests: Vec<_> = suite::all().collect();
+        if self.is_variant && is_set("BEHAVIOR_SAMPLE") {
+            tests.retain(|test| SAMPLE.iter().any(|name| test.path.ends_with(name)));
+            assert_eq!(tests.len(), SAMPLE.len(), "`SAMPLE` names a test that doesn't exist");
+        }
+        let store = Arc::new(self);
+        tests.into_iter().map(|test| store.clone().trial(test)).collect()
     }
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = test.path.replace("behavior::suite", self.name);
-        let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-        let is_ignored = self.is_missing && !is_ci || !test.needs.iter().all(|need| self.capabilities.contains(need));
+        let is_required = cfg!(feature = "all-stores") && is_set("CI");
+        let is_ignored =
+            self.is_missing && !is_required || !test.needs.iter().all(|need| self.capabilities.contains(need));
         // The thread's name tells whose panic is in the output.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {

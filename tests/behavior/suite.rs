@@ -64,7 +64,8 @@ mod status;
 mod revoke;
 pub(crate) mod leader;
 pub(crate) mod jobs;
-mod command;
+#[cfg(feature = "all-stores")]
+pub(crate) mod command;
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
     [
@@ -91,6 +92,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         revoke::TESTS,
         leader::TESTS,
         jobs::TESTS,
+        #[cfg(feature = "all-stores")]
         command::TESTS,
     ]
     .into_iter()

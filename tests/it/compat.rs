@@ -54,6 +54,7 @@ async fn backend_of_a_manager_conforms() {
     conformance::check_backend(LockManager::in_memory().backend()).await;
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn wrapped_redis_backend_conforms() {
     let server = Server::start().await;

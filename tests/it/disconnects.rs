@@ -19,6 +19,7 @@ use crate::fixture::{Fixture, LONG, connect};
 const ORDERS: u64 = 1_000;
 const PROVIDER_MILLIS: u64 = 100;
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn on_redis() {
     each_order_is_charged_once(&Fixture::redis().await).await;

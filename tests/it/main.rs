@@ -6,6 +6,7 @@
     clippy::indexing_slicing,
     reason = "a panic is how a test says what broke"
 )]
+#![cfg_attr(not(feature = "redis"), allow(dead_code, reason = "some tools serve only tests with servers"))]
 
 mod calls;
 mod events;
@@ -14,8 +15,10 @@ mod roles;
 
 mod blocking;
 mod compat;
+#[cfg(feature = "redis")]
 mod credentials;
 mod disconnects;
+#[cfg(feature = "redis")]
 mod format1;
 mod http;
 mod idempotent;
@@ -28,14 +31,17 @@ mod process_exit;
 mod records;
 mod reentrancy;
 mod runtimes;
+#[cfg(feature = "redis")]
 mod shapes;
 mod test_util;
 
 #[cfg(feature = "postgres")]
 mod postgres;
+#[cfg(feature = "redis")]
 mod redis;
 #[cfg(feature = "coordination")]
 mod coordination;
 
 mod project;
+#[cfg(feature = "redis")]
 mod selftest;

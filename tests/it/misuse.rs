@@ -111,6 +111,7 @@ async fn the_log_shows_no_keys_if_that_is_asked_for() {
     assert!(!told.iter().any(|(_, text)| text.contains("bob")), "{told:?}");
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
     let (log, _listening) = Log::begin();

@@ -61,6 +61,7 @@ pub(crate) fn exit(arguments: &[&str]) {
     CASES.iter().find(|(name, _)| *name == case).unwrap().1(runtime, manager, guards);
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn every_exit_is_clean() {
     let server = Server::start().await;

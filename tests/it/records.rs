@@ -2,6 +2,7 @@
 
 mod fingerprints;
 mod names;
+#[cfg(feature = "redis")]
 mod refused;
 mod round_trips;
 

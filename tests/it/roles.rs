@@ -2,11 +2,14 @@
 
 #[cfg(feature = "postgres")]
 use crate::postgres;
-use crate::{disconnects, http, misuse, process_exit, redis};
+#[cfg(feature = "redis")]
+use crate::redis;
+use crate::{disconnects, http, misuse, process_exit};
 
 type Role = fn(&[&str]);
 
 const ROLES: &[(&str, Role)] = &[
+    #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("disconnects: serve", disconnects::serve),
     ("http: serve", http::service::serve),
@@ -21,6 +24,7 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "postgres")]
     ("postgres: from env", postgres::connecting::from_env),
     ("process exit", process_exit::exit),
+    #[cfg(feature = "redis")]
     ("sentinel: lock on input", redis::sentinel::failover::lock_on_input),
     #[cfg(feature = "tls")]
     ("tls: lock once", redis::tls::lock_once),

@@ -1,8 +1,7 @@
 //! The real binary `distlock`. Its tests that need no store are in its own package.
 
-use std::path::Path;
 use std::process::{Output, Stdio};
-use std::sync::Once;
+use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -12,34 +11,32 @@ use super::*;
 
 tests![run_show_and_revoke(Url), run_once_and_forget(Url, Results), permits(Url, Shared), migrate_and_doctor(Url)];
 
+/// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo knows whether it is up to date.
+pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
+    let mut build = std::process::Command::new(env!("CARGO"));
+    // With a test among the targets, the features are those of `cargo xtask test`, so nothing is built twice.
+    build.args(
+        "build --workspace --all-features --bin distlock --test behavior --message-format json-render-diagnostics"
+            .split(' '),
+    );
+    // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
+    let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours) {
+        build.env_remove(name);
+    }
+    let Output { status, stdout, .. } = build.stderr(Stdio::inherit()).output().unwrap();
+    assert!(status.success(), "the command can't be built");
+    let mut messages = serde_json::Deserializer::from_slice(&stdout).into_iter::<Value>().flatten();
+    let binary = messages.find(|message| message["target"]["name"] == "distlock" && message["executable"].is_string());
+    binary.unwrap()["executable"].as_str().unwrap().to_owned()
+});
+
 fn distlock(cx: &Context, line: &str) -> Command {
-    static BUILT: Once = Once::new();
-    let binary = std::env::current_exe().unwrap().with_file_name("../distlock");
-    BUILT.call_once(|| {
-        let mut build = std::process::Command::new(env!("CARGO"));
-        build.args(["build", "--quiet", "--workspace", "--all-features", "--bin", "distlock"]);
-        // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
-        let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-        for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours) {
-            build.env_remove(name);
-        }
-        assert!(is_up_to_date(&binary) || build.status().unwrap().success(), "the command can't be built");
-    });
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
-    let mut command = Command::new(binary);
+    let mut command = Command::new(&*BINARY);
     command.env("DISTLOCK_URL", url).envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
     command.args(["--owner", "command", "--timeout", "60s"]).args(line.split(' ')).kill_on_drop(true);
     command
-}
-
-/// Cargo doesn't build another package's binary for a test. But it lists the sources beside the binary: `<binary>: <source> <source>`.
-fn is_up_to_date(binary: &Path) -> bool {
-    let modified = |path: &Path| path.metadata().and_then(|file| file.modified());
-    let (Ok(built), Ok(list)) = (modified(binary), std::fs::read_to_string(binary.with_extension("d"))) else {
-        return false;
-    };
-    let mut sources = list.trim_end().split(" /").skip(1).map(|path| Path::new("/").join(path.replace("\\ ", " ")));
-    list.contains(" /") && sources.all(|source| modified(&source).is_ok_and(|changed| changed <= built))
 }
 
 async fn output(cx: &Context, line: &str, code: i32) -> String {

@@ -16,6 +16,7 @@ pub mod holders;
 pub mod inspect;
 pub mod kubernetes;
 pub mod monitor;
+#[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
 pub mod proxy;

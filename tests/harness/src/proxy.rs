@@ -17,7 +17,6 @@ use tokio::task::JoinHandle;
 
 use self::link::{Link, State, Trigger, listen};
 use crate::eventually::soon;
-use crate::postgres::Postgres;
 use crate::server::{Server, free_port};
 
 /// What can be held back or slowed.
@@ -61,7 +60,8 @@ impl Proxy {
     }
 
     /// The same before a Postgres.
-    pub async fn before_postgres(server: &Postgres) -> Self {
+    #[cfg(feature = "postgres")]
+    pub async fn before_postgres(server: &crate::postgres::Postgres) -> Self {
         let mut proxy = Self::start_before(server.address(), free_port()).await;
         proxy.url = server.url_at(&proxy.address());
         proxy

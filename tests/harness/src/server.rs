@@ -132,9 +132,9 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Whether the program of [`Self::valkey`] or [`Self::redis_8`] is missing.
+    /// Whether the server's program is missing.
     pub fn is_missing(&self) -> bool {
-        self.program.is_some_and(|program| !Path::new(program).exists())
+        self.program.map_or_else(|| tied::on_path("redis-server").is_none(), |program| !Path::new(program).exists())
     }
 
     async fn launch(&self, folder: &Path, port: u16) -> Child {

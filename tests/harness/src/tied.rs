@@ -1,6 +1,6 @@
 //! Processes that can't outlive the test process.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process, waitid};
@@ -37,6 +37,10 @@ fn with_privileges(arguments: &[&str], program: &Path) -> Command {
     let mut command = Command::new("/usr/bin/setpriv");
     command.args(arguments).arg("--").arg(program);
     command
+}
+
+pub(crate) fn on_path(name: &str) -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| folder.join(name).canonicalize().ok())
 }
 
 /// Starts the process from a thread that lives as long as the test process: the kernel sends the parent-death signal

@@ -85,6 +85,7 @@ async fn release_notifies_the_first_waiter() {
     assert_eq!(*notifications.0.lock().unwrap(), ["connected", &BEN[..36]]);
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn backend_of_a_manager_releases_its_locks_by_value() {
     let server = Server::start().await;

@@ -45,6 +45,7 @@ fn replayed((status, mut headers, body): Parts) -> Parts {
     (status, headers, body)
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn format_1_is_replayed() {
     let server = Server::start().await;

@@ -13,6 +13,7 @@ use crate::fixture::Fixture;
 
 const PAYMENTS: u64 = 1_000;
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn on_redis() {
     each_payment_is_charged_once(&Fixture::redis().await).await;
@@ -62,6 +63,7 @@ async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply
     replies
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn curl_gets_the_response_that_a_proxy_has_dropped() {
     let store = Fixture::redis().await;

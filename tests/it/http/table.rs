@@ -9,6 +9,7 @@ use super::service::LIMIT;
 use super::{Process, Reply};
 use crate::fixture::Fixture;
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn on_redis() {
     all_rows(&Fixture::redis().await).await;

@@ -60,6 +60,7 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     println!("@done");
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn a_recorder_that_panics_costs_no_lock_and_no_call() {
     let server = Server::start().await;

@@ -91,6 +91,7 @@ async fn a_panicking_subscriber_leaves_no_renewed_lock() {
     drop(hold(locks.lock("k")).await);
 }
 
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
 async fn an_outage_takes_a_few_lines() {
     listen();

@@ -1,9 +1,15 @@
 //! Tests of the stores against real servers, on the trait [`Store`] alone.
+#![cfg_attr(not(feature = "_redis-tests"), allow(dead_code, reason = "other tests need only the default settings"))]
 
+#[cfg(feature = "_redis-tests")]
 mod cluster;
+#[cfg(feature = "_redis-tests")]
 mod locks;
+#[cfg(feature = "_redis-tests")]
 mod lost_answers;
+#[cfg(feature = "_redis-tests")]
 mod queues;
+#[cfg(feature = "_redis-tests")]
 mod redlock;
 
 use std::sync::{Arc, Mutex};

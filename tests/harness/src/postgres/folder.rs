@@ -122,7 +122,7 @@ pub(super) async fn finish(mut command: Command) -> String {
 
 /// A program of the PostgreSQL on the PATH, or else of Debian's newest.
 pub(super) fn program(name: &str) -> PathBuf {
-    if let Some(initdb) = on_path("initdb") {
+    if let Some(initdb) = tied::on_path("initdb") {
         return initdb.with_file_name(name);
     }
     let versions = std::fs::read_dir("/usr/lib/postgresql").expect("no postgresql (`cargo xtask needs` installs it)");
@@ -130,8 +130,4 @@ pub(super) fn program(name: &str) -> PathBuf {
     versions.retain(|version| version.join("bin/initdb").exists());
     versions.sort_by_key(|version| version.file_name().and_then(OsStr::to_str).and_then(|it| it.parse::<u32>().ok()));
     versions.pop().expect("no initdb under /usr/lib/postgresql").join("bin").join(name)
-}
-
-pub(super) fn on_path(name: &str) -> Option<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH")?).find_map(|folder| folder.join(name).canonicalize().ok())
 }

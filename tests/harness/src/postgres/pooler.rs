@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Config;
 
 use super::Postgres;
-use super::folder::on_path;
 use super::sql::query;
 use crate::eventually::SOON;
 use crate::server::free_port;
@@ -81,7 +80,8 @@ server_idle_timeout = 3
     );
     server.folder.write("pgbouncer.ini", settings.as_bytes());
     server.folder.write("users", b"\"postgres\" \"\"\n");
-    let mut command = tied::tied_as_postgres(on_path("pgbouncer").unwrap_or_else(|| "/usr/sbin/pgbouncer".into()));
+    let mut command =
+        tied::tied_as_postgres(tied::on_path("pgbouncer").unwrap_or_else(|| "/usr/sbin/pgbouncer".into()));
     command.arg(folder.join("pgbouncer.ini")).current_dir(folder);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(server.folder.log("pgbouncer.log"));
     tied::spawn(command).await
