@@ -1,6 +1,6 @@
 //! The project's own chores. `cargo xtask test` is what CI runs, so that a green run here is a green run there.
 
-mod conda;
+mod debian;
 mod needs;
 mod oldest;
 mod plant;
@@ -9,19 +9,23 @@ mod steps;
 
 use std::process::ExitCode;
 
+use crate::needs::STORES;
+
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
-  test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers:
-            Debian's packages as root, and Valkey 9, Redis 8 and Kubernetes from conda-forge into target/, if there is micromamba
-  full      the same, then the oldest Rust and `redis`, the semver check, load tests, the drill, new seeds, a soak run and planted faults
+  test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers,
+            and asks first on a terminal: Debian's packages as root, and others from conda-forge into target/, if there is micromamba
+  test <store>
+            the tests and random faults of one store: memory, redis, postgres, etcd, zookeeper or kubernetes
+  full      `test`, with the whole behaviour suite on every topology, and then all slow checks. CONTRIBUTING.md lists them
   plant     plants faults in a copy of the code, and requires a named test to fail for each
   robustness
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes docs/comparison.md,
             docs/recipes.md and docs/resilience.md: about half an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
-  needs     only installs what the tests need
+  needs     only installs what `test` needs
   help      this text
 
 CONTRIBUTING.md says how to run a part of the tests.";
@@ -31,11 +35,12 @@ fn main() -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
         ["test"] => run::timed("test", steps::test),
+        ["test", store] => run::timed("test", || steps::store(store)),
         ["full"] => run::timed("full", steps::full),
-        ["plant"] => needs::install_missing().and_then(|()| plant::all()),
-        ["needs"] => install_all(),
-        ["robustness", options @ ..] => install_all().and_then(|()| steps::robustness(options)),
-        ["compare", options @ ..] => install_all().and_then(|()| steps::compare(options)),
+        ["plant"] => needs::install(STORES).and_then(|()| plant::all()),
+        ["needs"] => needs::install(STORES),
+        ["robustness", options @ ..] => needs::install(STORES).and_then(|()| steps::robustness(options)),
+        ["compare", options @ ..] => steps::compare(options),
         [] | ["help" | "--help" | "-h"] => {
             println!("{HELP}");
             Ok(())
@@ -49,8 +54,4 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn install_all() -> Result<(), String> {
-    needs::install_missing().and_then(|()| conda::install_servers().map(drop))
 }

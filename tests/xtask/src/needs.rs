@@ -1,144 +1,116 @@
-//! What the tests need on the machine: programs on the PATH, or else Debian's packages.
+//! What the tests need on the machine, and how it is installed.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::io::{IsTerminal, stdin};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-struct Need {
-    package: &'static str,
-    is_there: fn() -> bool,
+use self::Source::{Conda, Debian};
+use crate::debian;
+use crate::run::{TARGET, runs, succeed};
+
+pub(crate) const STORES: &[&str] = &["redis", "postgres", "etcd", "zookeeper", "kubernetes"];
+
+enum Source {
+    /// A check whether the machine has the program, from wherever.
+    Debian(fn() -> bool),
+    /// A version that Debian doesn't have, and a program of the package. It stays under `target/tools`.
+    Conda(&'static str, &'static str),
 }
+
+/// A package, the stores or commands that need it, and its source.
+type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
-    Need { package: "redis-server", is_there: has_redis_server },
-    Need { package: "libfaketime", is_there: has_libfaketime },
-    Need { package: "openssl", is_there: has_openssl },
-    Need { package: "prometheus", is_there: has_prometheus },
-    Need { package: "postgresql", is_there: has_postgres },
-    Need { package: "pgbouncer", is_there: has_pgbouncer },
-    Need { package: "etcd-server", is_there: || runs("etcd", "--version") },
-    Need { package: "etcd-client", is_there: || runs("etcdctl", "version") },
-    Need { package: "protobuf-compiler", is_there: || runs("protoc", "--version") },
-    Need {
-        package: "libprotobuf-dev",
-        is_there: || Path::new("/usr/include/google/protobuf/descriptor.proto").exists(),
-    },
-    Need { package: "curl", is_there: || runs("curl", "--version") },
-    Need { package: "libzookeeper-java", is_there: || Path::new("/usr/share/java/zookeeper.jar").exists() },
-    Need { package: "libcurator-recipes-java", is_there: || Path::new("/usr/share/java/curator-recipes.jar").exists() },
-    Need { package: "default-jdk-headless", is_there: || runs("javac", "--version") },
+    // On every store, the random faults move clocks, and the locks guard counters in a Redis.
+    ("redis-server", STORES, Debian(|| runs("redis-server", "--version"))),
+    ("libfaketime", STORES, Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1"))),
+    ("openssl", STORES, Debian(|| runs("openssl", "version"))),
+    ("curl", &["redis", "kubernetes"], Debian(|| runs("curl", "--version"))),
+    ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),
+    ("redis-server", &["redis"], Conda("8", "redis-server")),
+    ("postgresql", &["postgres"], Debian(|| runs("initdb", "-V") || is_below("/usr/lib/postgresql", "bin/initdb"))),
+    ("pgbouncer", &["postgres"], Debian(|| runs("pgbouncer", "-V") || exists("/usr/sbin/pgbouncer"))),
+    ("etcd-server", &["etcd", "kubernetes"], Debian(|| runs("etcd", "--version"))),
+    ("etcd-client", &["etcd"], Debian(|| runs("etcdctl", "version"))),
+    ("libzookeeper-java", &["zookeeper"], Debian(|| exists("/usr/share/java/zookeeper.jar"))),
+    ("libcurator-recipes-java", &["zookeeper"], Debian(|| exists("/usr/share/java/curator-recipes.jar"))),
+    ("default-jdk-headless", &["zookeeper"], Debian(|| runs("javac", "--version"))),
+    ("kubernetes-server", &["kubernetes"], Conda("1.34", "kube-apiserver")),
+    ("protobuf-compiler", &["compare"], Debian(|| runs("protoc", "--version"))),
+    ("libprotobuf-dev", &["compare"], Debian(|| exists("/usr/include/google/protobuf/descriptor.proto"))),
+    ("prometheus", &["full"], Debian(|| runs("prometheus", "--version") && runs("promtool", "--version"))),
+    ("rust", &["full"], Conda(env!("CARGO_PKG_RUST_VERSION"), "cargo")),
 ];
 
-/// Installs the packages that are missing; does nothing where all are there.
-pub(crate) fn install_missing() -> Result<(), String> {
-    let missing = missing();
-    if missing.is_empty() {
+/// Installs what these stores or commands need. Without `micromamba`, it leaves out conda-forge's packages, except with `CI=true`.
+pub(crate) fn install(users: &[&str]) -> Result<(), String> {
+    let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
+    let mut wanted = missing(users);
+    if !is_ci && !runs("micromamba", "--version") {
+        wanted.retain(|(.., source)| matches!(source, Debian(_)));
+    }
+    if wanted.is_empty() {
         return Ok(());
     }
-    if !runs("apt-get", "--version") {
-        return Err(format!(
-            "the tests need {}, and there is no apt-get here to install it with; please install it by hand",
-            missing.join(" and ")
-        ));
+    println!("The tests need these packages:\n{}", list(&wanted));
+    if !is_ci && stdin().is_terminal() {
+        ask()?;
     }
-    println!("==> installing with apt-get, as root: {}", missing.join(" "));
-    succeed(&mut apt_get(&["update"]))?;
-    succeed(apt_get(&["install", "--yes", "--no-install-recommends"]).args(&missing))?;
-    for service in ["prometheus", "pgbouncer", "etcd"] {
-        if missing.iter().any(|package| package.starts_with(service)) {
-            stop_service(service);
+    let of_debian = wanted.iter().filter(|(.., source)| matches!(source, Debian(_)));
+    debian::install(&of_debian.map(|(package, ..)| *package).collect::<Vec<_>>())?;
+    for (package, _, source) in &wanted {
+        if let Conda(version, _) = source {
+            let create = ["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"];
+            let name = format!("{package}={version}");
+            succeed(Command::new("micromamba").args(create).arg(prefix(package, version)).arg(name))?;
         }
     }
-    match self::missing().as_slice() {
-        [] => Ok(()),
-        still => Err(format!("{} can't be found, though apt-get says it is installed", still.join(" and "))),
+    wanted.retain(|need| !is_there(need));
+    if wanted.is_empty() { Ok(()) } else { Err(format!("still missing after the installation:\n{}", list(&wanted))) }
+}
+
+pub(crate) fn is_missing(user: &str) -> bool {
+    !missing(&[user]).is_empty()
+}
+
+fn missing(users: &[&str]) -> Vec<&'static Need> {
+    NEEDS.iter().filter(|need| need.1.iter().any(|user| users.contains(user)) && !is_there(need)).collect()
+}
+
+fn is_there((package, _, source): &Need) -> bool {
+    match source {
+        Debian(is_there) => is_there(),
+        Conda(version, program) => prefix(package, version).join("bin").join(program).exists(),
     }
 }
 
-fn missing() -> Vec<&'static str> {
-    NEEDS.iter().filter(|need| !(need.is_there)()).map(|need| need.package).collect()
-}
-
-fn has_redis_server() -> bool {
-    runs("redis-server", "--version")
-}
-
-/// For the certificates of the tests over TLS.
-fn has_openssl() -> bool {
-    runs("openssl", "version")
-}
-
-/// For locks in PostgreSQL, and for the tests of the example service. Debian keeps the programs of a server out of the path, apart
-/// by version.
-fn has_postgres() -> bool {
-    if runs("initdb", "--version") {
-        return true;
-    }
-    let Ok(versions) = std::fs::read_dir("/usr/lib/postgresql") else {
-        return false;
+fn list(needs: &[&Need]) -> String {
+    let line = |(package, _, source): &&Need| match source {
+        Debian(_) => format!("  {package}, with apt-get as root"),
+        Conda(version, _) => format!("  {package} {version}, with micromamba from conda-forge into target/tools"),
     };
-    versions.flatten().any(|version| version.path().join("bin/initdb").exists())
+    needs.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn has_pgbouncer() -> bool {
-    runs("pgbouncer", "--version") || Path::new("/usr/sbin/pgbouncer").exists()
-}
-
-/// For the dashboard's queries and the alert rules; `promtool` comes with it.
-fn has_prometheus() -> bool {
-    runs("prometheus", "--version") && runs("promtool", "--version")
-}
-
-/// The library stands in a folder named after the architecture.
-fn has_libfaketime() -> bool {
-    let Ok(folders) = std::fs::read_dir("/usr/lib") else {
-        return false;
-    };
-    folders
-        .flatten()
-        .map(|folder| folder.path().join("faketime/libfaketime.so.1"))
-        .chain([Path::new("/usr/lib/faketime/libfaketime.so.1").to_path_buf()])
-        .any(|library| library.exists())
-}
-
-/// Debian starts a service with `redis-server` and with `postgresql` where it can. The tests start their own servers on
-/// their own ports, so those do no harm.
-fn apt_get(arguments: &[&str]) -> Command {
-    let mut command = as_root("DEBIAN_FRONTEND=noninteractive");
-    command.arg("apt-get").args(arguments);
-    command
-}
-
-/// Debian also starts a service with `prometheus`, which would go on to collect and to write what nobody asked for, and one each with
-/// `pgbouncer` and `etcd-server`. Only the programs are wanted. Where there is no systemd, as in a container, `service` and `update-rc.d` look at
-/// `/etc/init.d`; where nothing was started they have nothing to do, so how they end says nothing.
-fn stop_service(name: &str) {
-    for command in [["service", name, "stop"], ["update-rc.d", name, "disable"]] {
-        let _ = as_root("LC_ALL=C").args(command).stdout(Stdio::null()).stderr(Stdio::null()).status();
+fn ask() -> Result<(), String> {
+    eprint!("Install them? [y/N] ");
+    match stdin().lines().next() {
+        Some(Ok(answer)) if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) => Ok(()),
+        _ => Err("nothing was installed; `cargo test` needs none of these packages".to_owned()),
     }
 }
 
-/// The beginning of a command with a variable, as root. `env` stands behind `sudo`, since sudo drops the variables of its caller.
-fn as_root(variable: &str) -> Command {
-    let is_root = Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0");
-    let mut command = Command::new(if is_root { "env" } else { "sudo" });
-    if !is_root {
-        command.arg("env");
-    }
-    command.arg(variable);
-    command
+/// The folder of a package from conda-forge.
+pub(crate) fn prefix(package: &str, version: &str) -> PathBuf {
+    Path::new(TARGET).join(format!("tools/{package}-{version}"))
 }
 
-pub(crate) fn runs(program: &str, argument: &str) -> bool {
-    let quiet = Command::new(program).arg(argument).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    quiet.is_ok_and(|status| status.success())
+fn exists(path: &str) -> bool {
+    Path::new(path).exists()
 }
 
-/// Runs a command on this terminal; `Err` says how it ended when that wasn't well.
-pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{program}: {status}")),
-        Err(why) => Err(format!("{program} can't be started: {why}")),
-    }
+/// Debian names some folders after the architecture or the version.
+fn is_below(folder: &str, file: &str) -> bool {
+    let folders = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    folders.chain([folder.into()]).any(|folder| folder.join(file).exists())
 }

@@ -2,17 +2,17 @@
 
 use std::process::Command;
 
-use crate::run::{ROOT, TARGET, cargo};
-use crate::{conda, needs};
+use crate::needs;
+use crate::run::{ROOT, TARGET, cargo, succeed};
 
 pub(crate) fn rust() -> Result<(), String> {
-    let cargo = conda::install("rust", env!("CARGO_PKG_RUST_VERSION"), "cargo")?.ok_or("it needs micromamba")?;
+    let cargo = needs::prefix("rust", env!("CARGO_PKG_RUST_VERSION")).join("bin/cargo");
     for command in ["run --example quickstart", "check --package distlock --all-features"] {
         let mut old = Command::new(&cargo);
         // This build of Rust would otherwise look for conda's own linker.
         old.env("RUSTC", cargo.with_file_name("rustc")).env("RUSTFLAGS", "-C linker=cc");
         old.env("CARGO_TARGET_DIR", format!("{TARGET}/oldest-rust"));
-        needs::succeed(old.current_dir(ROOT).args(command.split(' ')).arg("--locked"))?;
+        succeed(old.current_dir(ROOT).args(command.split(' ')).arg("--locked"))?;
     }
     Ok(())
 }
@@ -24,8 +24,8 @@ pub(crate) fn redis() -> Result<(), String> {
     let oldest = version_after("\nredis = { version = ", include_str!("../../../Cargo.toml"))?;
     for version in [newest, oldest] {
         println!("\n==> an application with redis {version}");
-        needs::succeed(cargo().args(["update", "--manifest-path", MANIFEST, "redis", "--precise", version]))?;
-        needs::succeed(cargo().args(["run", "--manifest-path", MANIFEST, "--target-dir", TARGET]))?;
+        succeed(cargo().args(["update", "--manifest-path", MANIFEST, "redis", "--precise", version]))?;
+        succeed(cargo().args(["run", "--manifest-path", MANIFEST, "--target-dir", TARGET]))?;
     }
     Ok(())
 }

@@ -34,10 +34,12 @@ fn faults() -> Result<Vec<[&'static str; 4]>, String> {
     FAULTS.split("\n\n").map(read).collect()
 }
 
-/// A build error or a test that doesn't exist has neither outcome.
+/// A build error, an ignored test or one that doesn't exist has neither outcome.
 fn expect(copy: &Path, test: &str, outcome: &str) -> Result<(), String> {
     let target = if test.starts_with("sim::") { "--lib" } else { "--test behavior --test it" };
-    let line = format!("cargo test --target-dir target --workspace --all-features {target} -- --exact {test}");
+    let line = format!(
+        "BEHAVIOR_SAMPLE=false cargo test --target-dir target --workspace --all-features {target} -- --exact {test}"
+    );
     let (_, output) = captured(command(&line).current_dir(copy))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())

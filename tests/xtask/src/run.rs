@@ -16,7 +16,7 @@ pub(crate) type Step<'a> = (&'a str, &'a str);
 pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
     steps.iter().try_for_each(|(name, line)| {
         println!("==> {name}: {line}");
-        timed(name, || crate::needs::succeed(&mut command(line)))
+        timed(name, || succeed(&mut command(line)))
     })
 }
 
@@ -47,6 +47,19 @@ fn quietly((name, line): Step<'_>) -> Result<(), String> {
         (true, _) => Ok(()),
         (false, output) => Err(format!("{line}\n{output}")),
     })
+}
+
+/// Runs a command on this terminal.
+pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("{}: {status}", command.get_program().display())),
+        Err(why) => Err(format!("{} can't be started: {why}", command.get_program().display())),
+    }
+}
+
+pub(crate) fn runs(program: &str, argument: &str) -> bool {
+    Command::new(program).arg(argument).output().is_ok_and(|output| output.status.success())
 }
 
 /// Returns whether a command succeeded, and all that it printed.

@@ -1,9 +1,10 @@
 //! The steps of `cargo xtask test` and `cargo xtask full`.
 
-use crate::run::{Step, TARGET, at_once, cargo, in_order, side_by_side, timed};
-use crate::{conda, needs, oldest, plant};
+use crate::needs::STORES;
+use crate::run::{Step, TARGET, at_once, cargo, in_order, runs, side_by_side, succeed, timed};
+use crate::{needs, oldest, plant};
 
-/// All steps use the same packages and features, so that nothing is built twice.
+/// The same packages and features, so that nothing is built twice. A step with other features belongs in `FULL`.
 macro_rules! cargo {
     ($($variable:literal ;)? $command:ident $arguments:literal) => {
         concat!($($variable, " ",)? "cargo ", stringify!($command), " --workspace --all-features ", $arguments)
@@ -12,36 +13,37 @@ macro_rules! cargo {
 
 const BUILD: &[Step<'_>] = &[
     ("formatting", "cargo fmt --all --check"),
-    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
-    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
     ("build", cargo!(build "--bins --examples --tests")),
     ("build of the tests of compiler messages", cargo!(build "--test ui --test macro_parity")),
 ];
 
-/// This is one call of cargo, because a second one would wait for the build folder while clippy has it.
-const TESTS: &str = cargo!(test "--quiet --no-fail-fast --tests");
-
 /// These compute, while the tests on real servers mostly wait. The first uses another build folder, so the tests can start.
 const BACKGROUND: &[Step<'_>] = &[
     ("compiler messages", cargo!(test "--test ui")),
-    ("macro parity", cargo!(test "--test macro_parity")),
+    ("macro parity", cargo!(test "--test macro_parity -- --skip lints:: --skip errors:: --skip suggestions::")),
     ("clippy", cargo!(clippy "--all-targets -- --deny warnings")),
-    ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
-    ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
     ("documentation tests", cargo!(test "--doc")),
+    ("quickstart", "examples/quickstart"),
+];
+
+const FULL: &[Step<'_>] = &[
+    ("macro parity of lints and errors", cargo!(test "--test macro_parity -- lints:: errors:: suggestions::")),
+    ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
+    ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
+    ("clippy with default features", "cargo clippy --all-targets -- --deny warnings"),
+    ("tests with default features", "cargo test --quiet"),
     ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
+    ("dashboard and alerts", cargo!(test "--test prometheus")),
     (
         "packages",
         "cargo package --no-verify --allow-dirty -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli",
     ),
-    ("quickstart", "examples/quickstart"),
+    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
+    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
     (
         "clippy on the comparison",
         "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
     ),
-];
-
-const FULL: &[Step<'_>] = &[
     (
         "semver",
         "cargo semver-checks -p distlock -p distlock-runtime --all-features --baseline-rev a0b90d8 --release-type minor",
@@ -78,50 +80,93 @@ const FULL: &[Step<'_>] = &[
 ];
 
 pub(crate) fn test() -> Result<(), String> {
-    needs::install_missing()?;
-    let has_new_servers = conda::install_servers()?;
-    if !has_new_servers && std::env::var("CI").is_ok_and(|ci| ci == "true") {
-        return Err("CI must test Valkey 9, Redis 8 and Kubernetes; install micromamba".to_owned());
-    }
+    needs::install(STORES)?;
+    all_stores("BEHAVIOR_SAMPLE=true")
+}
+
+fn all_stores(sample: &str) -> Result<(), String> {
     in_order(BUILD)?;
-    let tests = if has_new_servers {
-        TESTS.to_owned()
-    } else {
-        format!("{TESTS} -- --skip redis::native:: --skip coordination::kubernetes::")
+    // This is one call of cargo, because a second one would wait for the build folder while clippy has it.
+    let tests = format!("{sample} {}", cargo!(test "--quiet --no-fail-fast --tests --"));
+    let foreground = || {
+        in_order(&[("tests", &skip_missing(tests, STORES))])?;
+        // etcd, ZooKeeper and Kubernetes each need most of a core.
+        random_faults(&[REDIS_TOPOLOGIES, &["postgres"]].concat())?;
+        let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
+        stores.try_for_each(|store| random_faults(&[store]))
     };
-    side_by_side(|| in_order(&[("tests", &tests)]).and_then(|()| random_faults(has_new_servers)), BACKGROUND)?;
-    if !has_new_servers {
-        println!(
-            "NOT RUN without micromamba: `valkey::*`, `redis8::*` and `kubernetes::*` of the behaviour suite, random faults on Kubernetes, and these:"
-        );
-        in_order(&[("list", cargo!(test "--quiet --test it -- --list redis::native:: coordination::kubernetes::"))])?;
-    }
+    side_by_side(foreground, BACKGROUND)?;
+    report_missing(STORES);
     Ok(())
 }
 
-/// The topologies of one group run at once. etcd, ZooKeeper and Kubernetes each need most of a core.
-fn random_faults(has_kubernetes: bool) -> Result<(), String> {
-    let run = |group: &[&str]| {
-        let step = |topology| {
-            (
-                format!("random faults: {topology}"),
-                format!("distlock-robustness --topology {topology} --minutes 0.25 --clients 3 --seed 1"),
-            )
-        };
-        let steps: Vec<_> = group.iter().map(step).collect();
-        at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
+/// Runs the tests of one store. They have its name in theirs, except some of Redis in `it`.
+pub(crate) fn store(store: &str) -> Result<(), String> {
+    let (behavior, it, topologies): (&str, &str, &[&str]) = match store {
+        // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
+        "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
+        "redis" => (
+            "--skip memory:: --skip postgres:: --skip pgbouncer:: --skip etcd:: --skip zookeeper:: --skip kubernetes::",
+            "--skip postgres --skip http::sqlx:: --skip coordination:: --skip project::",
+            REDIS_TOPOLOGIES,
+        ),
+        "postgres" => ("postgres:: pgbouncer::", "postgres http::sqlx::", &[store]),
+        "etcd" | "zookeeper" | "kubernetes" => (&format!("{store}::"), &format!("coordination::{store}::"), &[store]),
+        _ => return Err(format!("unknown store `{store}`; there are memory, {}", STORES.join(", "))),
     };
-    run(&["single", "sentinel", "cluster", "redlock", "postgres"])?;
-    run(&["etcd"])?;
-    run(&["zookeeper"])?;
-    if has_kubernetes { run(&["kubernetes"]) } else { Ok(()) }
+    needs::install(&[store])?;
+    if store == "kubernetes" && needs::is_missing(store) {
+        return Err("the API server of Kubernetes comes from conda-forge; install micromamba".to_owned());
+    }
+    in_order(&[
+        ("build", cargo!(build "--test behavior --test it --bin distlock --bin distlock-robustness")),
+        ("unit tests", &format!("{} stores::{store}::", cargo!(test "--quiet --lib --"))),
+        (
+            "behaviour suite",
+            &format!("{} {behavior}", cargo!("BEHAVIOR_SAMPLE=true"; test "--quiet --test behavior --")),
+        ),
+        ("tests", &skip_missing(format!("{} {it}", cargo!(test "--quiet --test it --")), &[store])),
+    ])?;
+    random_faults(topologies)?;
+    report_missing(&[store]);
+    Ok(())
+}
+
+/// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
+const OF_CONDA: [[&str; 3]; 2] =
+    [["redis", "redis::native::", "Valkey 9 and Redis 8"], ["kubernetes", "coordination::kubernetes::", "Kubernetes"]];
+
+fn missing(stores: &[&str]) -> impl Iterator<Item = [&'static str; 3]> {
+    OF_CONDA.into_iter().filter(|[store, ..]| stores.contains(store) && needs::is_missing(store))
+}
+
+/// The behaviour suite lists such tests as ignored by itself.
+fn skip_missing(line: String, stores: &[&str]) -> String {
+    missing(stores).fold(line, |line, [_, tests, _]| format!("{line} --skip {tests}"))
+}
+
+fn report_missing(stores: &[&str]) {
+    missing(stores).for_each(|[.., servers]| println!("NOT RUN without micromamba: the tests on {servers}"));
+}
+
+const REDIS_TOPOLOGIES: &[&str] = &["single", "sentinel", "cluster", "redlock"];
+
+/// Runs these topologies at once.
+fn random_faults(topologies: &[&str]) -> Result<(), String> {
+    let step = |topology| {
+        let line = format!("distlock-robustness --topology {topology} --minutes 0.25 --clients 3 --seed 1");
+        (format!("random faults: {topology}"), line)
+    };
+    let steps: Vec<_> = topologies.iter().map(step).collect();
+    at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
 }
 
 pub(crate) fn full() -> Result<(), String> {
-    if !needs::runs("cargo-semver-checks", "--version") || !needs::runs("micromamba", "--version") {
+    if !runs("cargo-semver-checks", "--version") || !runs("micromamba", "--version") {
         return Err("it needs micromamba, and `cargo install cargo-semver-checks --locked`".to_owned());
     }
-    test()?;
+    needs::install(&[STORES, &["compare", "full"]].concat())?;
+    all_stores("BEHAVIOR_SAMPLE=false")?;
     timed("the oldest Rust", oldest::rust)?;
     timed("the oldest redis", oldest::redis)?;
     timed("planted faults", plant::all)?;
@@ -130,13 +175,12 @@ pub(crate) fn full() -> Result<(), String> {
 
 /// Makes faults at random, and checks what happened.
 pub(crate) fn robustness(options: &[&str]) -> Result<(), String> {
-    needs::succeed(cargo().args(["run", "--package", "distlock-robustness", "--"]).args(options))
+    succeed(cargo().args(["run", "--package", "distlock-robustness", "--"]).args(options))
 }
 
 /// Builds and runs the comparison.
 pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
     const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compare/Cargo.toml");
-    needs::succeed(
-        cargo().args(["run", "--release", "--manifest-path", MANIFEST, "--target-dir", TARGET, "--"]).args(options),
-    )
+    needs::install(&[STORES, &["compare"]].concat())?;
+    succeed(cargo().args(["run", "--release", "--manifest-path", MANIFEST, "--target-dir", TARGET, "--"]).args(options))
 }
