@@ -9,13 +9,13 @@
 )]
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::eventually::eventually;
+use harness::server::{Server, free_port};
 use reqwest::Client;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 /// For what takes a second or two; a machine may be busy.
@@ -33,7 +33,11 @@ struct Process(Child);
 impl Process {
     fn start(command: &mut Command) -> Process {
         let program = command.get_program().to_owned();
-        Process(command.spawn().unwrap_or_else(|why| panic!("{}: {why}; see `cargo xtask needs`", program.display())))
+        Process(
+            command
+                .spawn()
+                .unwrap_or_else(|why| panic!("{}: {why}; `cargo xtask full` installs it", program.display())),
+        )
     }
 
     /// Starts the service or its provider, and returns where it listens.
@@ -47,10 +51,6 @@ impl Process {
         std::thread::spawn(move || lines.for_each(drop));
         (process, address)
     }
-
-    fn send(&self, signal: Signal) {
-        kill_process(Pid::from_raw(self.0.id().cast_signed()).unwrap(), signal).unwrap();
-    }
 }
 
 impl Drop for Process {
@@ -62,7 +62,7 @@ impl Drop for Process {
 
 /// Redis, the provider and one instance of the service.
 struct Service {
-    redis: Process,
+    redis: Server,
     address: String,
     client: Client,
     _others: [Process; 2],
@@ -70,16 +70,11 @@ struct Service {
 
 impl Service {
     /// A charge takes longer than the lease, so that there are renewals; and nobody waits long for a lock, so that it is found busy.
-    fn start(folder: &Path) -> Service {
-        let port = free_port().to_string();
-        let mut redis = Command::new("redis-server");
-        redis.args(["--port", &port, "--bind", "127.0.0.1", "--save", "", "--dir"]).arg(folder).stdout(Stdio::null());
-        let redis = Process::start(&mut redis);
-        soon("Redis listens", || std::net::TcpStream::connect(format!("127.0.0.1:{port}")).ok());
+    async fn start(folder: &Path) -> Service {
+        let redis = Server::start().await;
         let (provider, provider_address) =
             Process::of_ours(&["provider", "--listen", "127.0.0.1:0", "--delay", "2s", "--failure-rate", "0"]);
         let database = format!("sqlite:{}", folder.join("orders.db").display());
-        let redis_url = format!("redis://127.0.0.1:{port}");
         let (service, address) = Process::of_ours(&[
             "serve",
             "--listen",
@@ -87,7 +82,7 @@ impl Service {
             "--database",
             &database,
             "--redis",
-            &redis_url,
+            &redis.url(),
             "--provider",
             &provider_address,
             "--ttl",
@@ -125,14 +120,14 @@ impl Service {
         let order = self.create_order().await;
         let payment = self.pay(&order);
         let outage = async {
-            soon_that("the payment holds its lock", async || (self.held().await >= 1.0).then_some(())).await;
-            self.redis.send(Signal::STOP);
+            eventually("the payment holds its lock", async || self.held().await >= 1.0).await;
+            self.redis.freeze();
         };
         let (status, ()) = tokio::join!(payment, outage);
         assert_eq!(status, 503, "the lock is lost");
         // Asking for a lock fails, too.
         assert_eq!(self.pay(&self.create_order().await).await, 503);
-        self.redis.send(Signal::CONT);
+        self.redis.thaw();
     }
 
     /// What `/metrics` says of locks that are held.
@@ -170,7 +165,7 @@ impl Prometheus {
         command.arg(format!("--web.listen-address={listen}")).arg("--log.level=error");
         let process = Process::start(&mut command);
         let prometheus = Prometheus { address: format!("http://{listen}"), client: Client::new(), _process: process };
-        soon_that("Prometheus has scraped the service", async || prometheus.has_data("up == 1").await.ok()).await;
+        eventually("Prometheus has scraped the service", async || prometheus.has_data("up == 1").await.is_ok()).await;
         prometheus
     }
 
@@ -193,12 +188,12 @@ impl Prometheus {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     let folder = tempfile::tempdir().unwrap();
-    let service = Service::start(folder.path());
+    let service = Service::start(folder.path()).await;
     let prometheus = Prometheus::start(folder.path(), &service.address).await;
     // A rate needs a counter that is there, and grows.
     service.pay_twice().await;
-    soon_that("the first payment is scraped", async || {
-        prometheus.has_data(r#"distlock_acquires_total{result="acquired"}"#).await.ok()
+    eventually("the first payment is scraped", async || {
+        prometheus.has_data(r#"distlock_acquires_total{result="acquired"}"#).await.is_ok()
     })
     .await;
     service.pay_twice().await;
@@ -227,7 +222,7 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     assert!(rules.len() >= 4, "{rules:?}");
     assert!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
     let lost = r#"ALERTS{alertname="DistlockLockLost",reason="expired",alertstate="firing"}"#;
-    soon_that("the lost lock is told", async || prometheus.has_data(lost).await.ok()).await;
+    eventually("the lost lock is told", async || prometheus.has_data(lost).await.is_ok()).await;
 }
 
 #[test]
@@ -237,7 +232,7 @@ fn the_alert_rules_pass_their_tests() {
     {
         let mut promtool = Command::new("promtool");
         let output = promtool.args(arguments).current_dir(observability("prometheus")).output();
-        let output = output.unwrap_or_else(|why| panic!("promtool: {why}; see `cargo xtask needs`"));
+        let output = output.unwrap_or_else(|why| panic!("promtool: {why}; `cargo xtask full` installs it"));
         let said = [output.stdout, output.stderr].concat();
         assert!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&said));
     }
@@ -269,32 +264,4 @@ fn filled_in(expression: &str) -> String {
 
 fn observability(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/observability").join(path).canonicalize().unwrap()
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
-fn soon<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(begin.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        // Nobody tells when a server of others is up.
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-async fn soon_that<T>(what: &str, look: impl AsyncFn() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(begin.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        // Neither the service nor Prometheus tells when there is something new.
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }

@@ -46,16 +46,16 @@ pub(crate) async fn strike(
         }
         Fault::FreezeRedis => {
             let redis = world.redis.lock().await;
-            redis.process.freeze()?;
+            redis.freeze();
             sleep(group.lasts).await;
-            redis.process.go_on()?;
+            redis.thaw();
             progress.say("Redis goes on");
         }
         Fault::RestartRedis => {
-            let mut redis = world.redis.lock().await;
-            redis.process.kill().await?;
+            let redis = world.redis.lock().await;
+            redis.kill();
             sleep(group.lasts).await;
-            redis.start_again().await?;
+            redis.restart().await;
             progress.say("Redis is back, empty");
         }
     }

@@ -1,11 +1,11 @@
 //! What is drilled: three instances, a database that they share, a provider, and a Redis, all of one mode.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use harness::server::Server;
 use order_service::Failure;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,7 @@ pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// The running processes, and how to reach them.
 pub(crate) struct World {
-    pub(crate) redis: AsyncMutex<Redis>,
+    pub(crate) redis: AsyncMutex<Server>,
     pub(crate) instances: Vec<AsyncMutex<Instance>>,
     addresses: Mutex<Vec<String>>,
     provider: String,
@@ -38,7 +38,7 @@ pub(crate) struct Charge {
 impl World {
     pub(crate) async fn start(mode: Mode, folder: &Path) -> Result<World, Failure> {
         std::fs::create_dir_all(folder)?;
-        let redis = Redis::start(folder).await?;
+        let redis = Server::start().await;
         let arguments = ["provider", "--delay", "400ms..1500ms", "--failure-rate", "0.1", "--lose-rate", "0.03"];
         let (process, provider) =
             Process::start(&arguments.map(str::to_owned), &folder.join("provider.log"), address).await?;
@@ -94,7 +94,7 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    fn of(number: usize, mode: Mode, folder: &Path, redis: &Redis, provider: &str) -> Instance {
+    fn of(number: usize, mode: Mode, folder: &Path, redis: &Server, provider: &str) -> Instance {
         let database = format!("sqlite:{}", folder.join("orders.db").display());
         let flags = [
             ("--listen", "127.0.0.1:0".to_owned()),
@@ -125,39 +125,6 @@ impl Instance {
     pub(crate) fn process(&mut self) -> Result<&mut Process, Failure> {
         self.process.as_mut().ok_or_else(|| "the instance is not running".into())
     }
-}
-
-/// A Redis that keeps nothing.
-pub(crate) struct Redis {
-    port: u16,
-    folder: PathBuf,
-    pub(crate) process: Process,
-}
-
-impl Redis {
-    async fn start(folder: &Path) -> Result<Redis, Failure> {
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-        Ok(Redis { port, folder: folder.to_owned(), process: start_redis(port, folder).await? })
-    }
-
-    /// Starts it again on its port, empty.
-    pub(crate) async fn start_again(&mut self) -> Result<(), Failure> {
-        self.process = start_redis(self.port, &self.folder).await?;
-        Ok(())
-    }
-
-    fn url(&self) -> String {
-        format!("redis://127.0.0.1:{}", self.port)
-    }
-}
-
-async fn start_redis(port: u16, folder: &Path) -> Result<Process, Failure> {
-    let (port, dir) = (port.to_string(), folder.display().to_string());
-    let arguments =
-        ["redis", "--port", &port, "--bind", "127.0.0.1", "--dir", &dir, "--save", "", "--appendonly", "no"];
-    let ready = |line: &str| line.contains("Ready to accept connections").then_some(());
-    let (process, ()) = Process::start(&arguments.map(str::to_owned), &folder.join("redis.log"), ready).await?;
-    Ok(process)
 }
 
 fn address(line: &str) -> Option<String> {

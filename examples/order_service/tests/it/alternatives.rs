@@ -5,10 +5,11 @@ use order_service::alternatives::{by_row_lock, by_script, by_statement, by_versi
 use order_service::error::Error;
 use order_service::store::Store;
 use redis::AsyncCommands as _;
+use redis::AsyncConnectionConfig;
 use serde_json::json;
 
 use crate::equal_payments::join_all;
-use crate::harness::{Kind, World};
+use crate::harness::{Kind, SOON, World};
 
 const SKU: &str = "socks";
 
@@ -53,7 +54,9 @@ async fn side_by_side(kind: Kind) {
     assert_eq!(store.stock("by_statement").await.unwrap(), 0);
 
     if kind == Kind::Servers {
-        let redis = world.redis().connection().await.unwrap();
+        let patient = AsyncConnectionConfig::new().set_connection_timeout(Some(SOON)).set_response_timeout(Some(SOON));
+        let client = redis::Client::open(world.redis().url()).unwrap();
+        let redis = client.get_multiplexed_async_connection_with_config(&patient).await.unwrap();
         let mut connection = redis.clone();
         let (): () = connection.set(stock_key(SKU), 10).await.unwrap();
         ten_of_thirty_get_one(async || by_script(&redis, SKU, 1).await).await;
@@ -76,7 +79,7 @@ async fn stock_is_never_oversold_on_postgres_and_redis() {
 async fn a_new_number_waits_for_who_reserves() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("--wait 1s").await;
-    let locks = world.redis().locks().await;
+    let locks = world.locks().await;
     let guard = locks.lock(format!("stock:{SKU}")).acquire().await.unwrap();
     let refused = customer.post("/stock", &json!({ "sku": SKU, "count": 10 })).await;
     assert!(refused.body["kind"] == "busy" || refused.body["kind"] == "lock", "{refused:?}");

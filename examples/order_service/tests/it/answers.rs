@@ -60,7 +60,7 @@ async fn a_lock_that_somebody_holds_is_409_with_what_is_left_of_the_lease() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
-    let locks = world.redis().locks().await;
+    let locks = world.locks().await;
     let lock = locks.lock(format!("order:{order}")).ttl(Duration::from_secs(600));
     let guard = lock.acquire().await.unwrap();
 

@@ -12,8 +12,7 @@ async fn a_redis_that_is_restarted_in_mid_payment_costs_no_second_charge() {
     let order = one.order(1_200).await;
     let restart_and_tap = async {
         world.is_asked_for(&order).await;
-        world.redis().go_down();
-        assert!(world.redis().go_up().await, "redis didn't come back");
+        world.redis().restart().await;
         // The server knows nothing of the lock: the others get it while the first is being charged.
         other.pay_at_last(&order).await
     };
@@ -32,7 +31,7 @@ async fn a_lock_that_is_lost_in_mid_payment_is_503_and_the_payment_is_settled() 
     let order = customer.order(1_200).await;
     let lose = async {
         world.is_asked_for(&order).await;
-        assert!(world.redis().delete(&format!("lock:{{order:{order}}}")).await, "there was no lock to delete");
+        assert!(world.redis().del(&format!("lock:{{order:{order}}}")).await, "there was no lock to delete");
     };
     let (reply, ()) = tokio::join!(customer.pay(&order), lose);
     assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lost")), "{reply:?}");
@@ -51,7 +50,7 @@ async fn a_redis_that_is_down_is_503_and_nobody_is_charged() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
-    world.redis().go_down();
+    world.redis().kill();
     let reply = customer.pay(&order).await;
     assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lock")), "{reply:?}");
     world.is_idle().await;

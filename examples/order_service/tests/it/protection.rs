@@ -71,7 +71,7 @@ async fn two_who_both_believe_they_have_the_lock(flags: &str) -> ([Reply; 3], us
     };
     let later = async {
         gate.is_waited_at_by(1).await;
-        assert!(world.redis().delete(&format!("lock:{{order:{order}}}")).await, "there was no lock to delete");
+        assert!(world.redis().del(&format!("lock:{{order:{order}}}")).await, "there was no lock to delete");
         let open = async {
             gate.is_waited_at_by(2).await;
             gate.open().await;

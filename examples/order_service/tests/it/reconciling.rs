@@ -8,7 +8,7 @@ use crate::harness::{Customer, Kind, SOON, SlowList, World, eventually};
 async fn while_one_instance_reconciles_another_skips_it() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
-    let another = world.redis().locks().await;
+    let another = world.locks().await;
     let guard = another.lock("reconcile").wait(SOON).acquire().await.unwrap();
     let skipped = eventually("Redis answers in time", async || {
         let reply = customer.post("/reconcile", &Value::Null).await;
@@ -25,7 +25,7 @@ async fn while_one_instance_reconciles_another_skips_it() {
 async fn where_the_locks_cannot_be_asked_it_is_not_skipped_but_fails() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
-    world.redis().go_down();
+    world.redis().kill();
     let reply = customer.post("/reconcile", &Value::Null).await;
     assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lock")), "{reply:?}");
 }
@@ -37,7 +37,7 @@ async fn a_run_whose_lock_is_lost_is_repeated() {
     // A loss is noticed after a third of the ttl.
     let customer = world.serve_with(&slow.url, "--ttl 3s --reconcile-every 1s").await;
     slow.is_there().await;
-    assert!(world.redis().delete("lock:{reconcile}").await, "there was no lock to delete");
+    assert!(world.redis().del("lock:{reconcile}").await, "there was no lock to delete");
     slow.is_there().await;
     assert!(customer.text("/metrics").await.contains("distlock_losses_total"));
 }

@@ -3,11 +3,11 @@
 #[path = "../../examples/transaction.rs"]
 mod example;
 
-use crate::harness::Postgres;
+use harness::postgres::Database;
 
 #[tokio::test]
 async fn three_taps_pay_once() {
-    let database = Postgres::start().await;
+    let database = Database::create().await;
     let receipts = example::tap_three_times(&database.url()).await.unwrap();
     assert_eq!(receipts, ["receipt 1"; 3]);
     let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM receipts")

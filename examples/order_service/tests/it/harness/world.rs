@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use distlock::LockManager;
+use harness::postgres::Database;
+use harness::server::Server;
 use serde_json::Value;
 
-use super::postgres::Postgres;
-use super::redis::Redis;
-use super::{Customer, Process, eventually};
+use super::{Customer, Process, SOON, eventually};
 
 /// What the service stands on.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,8 +20,8 @@ pub(crate) enum Kind {
 
 pub(crate) struct World {
     pub(crate) provider: Process,
-    redis: Option<Redis>,
-    postgres: Option<Postgres>,
+    redis: Option<Server>,
+    postgres: Option<Database>,
     // The last to be dropped: the processes write into it.
     folder: tempfile::TempDir,
 }
@@ -30,7 +31,7 @@ impl World {
         let folder = tempfile::Builder::new().prefix("orders-").tempdir().unwrap();
         let (redis, postgres) = match kind {
             Kind::Local => (None, None),
-            Kind::Servers => (Some(Redis::start().await), Some(Postgres::start().await)),
+            Kind::Servers => (Some(Server::start().await), Some(Database::create().await)),
         };
         let provider = Process::start(folder.path(), words("provider", provider)).await;
         World { provider, redis, postgres, folder }
@@ -78,8 +79,14 @@ impl World {
         }
     }
 
-    pub(crate) fn redis(&self) -> &Redis {
+    pub(crate) fn redis(&self) -> &Server {
         self.redis.as_ref().expect("there is no Redis in this test")
+    }
+
+    /// A lock manager for the test itself, with timeouts that a slow machine doesn't reach.
+    pub(crate) async fn locks(&self) -> LockManager {
+        let builder = LockManager::builder().url(self.redis().url());
+        builder.connect_timeout(SOON).command_timeout(SOON).build().await.unwrap()
     }
 
     /// How often the provider has charged for an order.
