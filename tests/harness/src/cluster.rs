@@ -1,10 +1,8 @@
 //! A real cluster: primaries with a third of the slots each, say, and replicas of them.
 
-use std::time::Duration;
-
 use redis::{Cmd, FromRedisValue, cmd};
 
-use crate::eventually::{eventually, soon};
+use crate::eventually::eventually;
 use crate::proxy::Proxy;
 use crate::server::{Options, Server, free_port};
 
@@ -231,12 +229,7 @@ impl Cluster {
     /// Waits until another node than this has taken over its slots, and returns it.
     pub async fn successor(&self, fallen: usize) -> &Server {
         let replica = &self.nodes[self.primaries + fallen];
-        soon("the replica to take over", async {
-            while !replica.info("replication").await.is_some_and(|info| info.contains("role:master\r")) {
-                tokio::time::sleep(Duration::from_millis(50)).await; // The pause between two looks.
-            }
-        })
-        .await;
+        eventually("the replica to take over", || replica.is_primary()).await;
         replica
     }
 

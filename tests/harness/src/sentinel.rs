@@ -1,20 +1,18 @@
 //! A primary, replicas and real sentinels, and the ways in which the primary fails.
 
 use std::fmt::Write;
-use std::path::Path;
-use std::process::{Child, Stdio};
-use std::sync::Mutex;
+use std::ops::Deref;
 use std::time::Duration;
 
 use redis::{Cmd, FromRedisValue, RedisResult, Value, cmd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use crate::daemon::Daemon;
 use crate::eventually::{eventually, within};
 use crate::inspect::query_at;
 use crate::runtime::{on_runtime, runtime};
 use crate::server::{Options, Server, free_port};
-use crate::tied;
 
 /// The name under which the sentinels know the servers.
 pub const SERVICE: &str = "orders";
@@ -22,10 +20,6 @@ pub const SERVICE: &str = "orders";
 /// How long it may take until there is another primary. A sentinel that got no time to run for two seconds trusts nothing for half a
 /// minute (TILT).
 const ANOTHER: Duration = Duration::from_secs(60);
-
-/// What a sentinel is told, and writes down.
-const FILE: &str = "sentinel.conf";
-const LOG: &str = "log";
 
 /// How sentinels log in to the servers, and others to them.
 #[derive(Clone, Default)]
@@ -40,16 +34,18 @@ pub struct Passwords {
 pub struct Sentinel {
     port: u16,
     password: Option<&'static str>,
-    process: Mutex<Child>,
-    folder: tempfile::TempDir,
+    process: Daemon,
+    _folder: tempfile::TempDir,
 }
 
 impl Sentinel {
     pub async fn start(primary: &Server, passwords: &Passwords) -> Self {
         let (folder, port) = (tempfile::Builder::new().prefix("distlock-it-").tempdir().unwrap(), free_port());
-        std::fs::write(folder.path().join(FILE), configuration(port, primary, passwords)).unwrap();
-        let process = Mutex::new(launch(folder.path()).await);
-        let sentinel = Self { port, password: passwords.sentinels, process, folder };
+        let file = folder.path().join("sentinel.conf");
+        std::fs::write(&file, configuration(port, primary, passwords)).unwrap();
+        let arguments = vec![file.display().to_string(), "--sentinel".to_owned()];
+        let process = Daemon::start("redis-server", arguments, file.with_extension("log")).await;
+        let sentinel = Self { port, password: passwords.sentinels, process, _folder: folder };
         sentinel.comes_up().await;
         sentinel
     }
@@ -67,29 +63,10 @@ impl Sentinel {
         query_at(format!("redis://{password}{}", self.address()), command.clone()).await
     }
 
-    /// What it wrote to its log.
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join(LOG)).unwrap_or_else(|why| why.to_string())
-    }
-
-    pub fn kill(&self) {
-        tied::end(&mut self.process.lock().unwrap());
-    }
-
-    /// Starts it again, after [`Self::kill`] or instead of it. What it knows it has written down.
+    /// Kills it, if it runs, and starts it again. What it knows it has written down.
     pub async fn restart(&self) {
-        self.kill();
-        let process = launch(self.folder.path()).await;
-        *self.process.lock().unwrap() = process;
+        self.relaunch().await;
         self.comes_up().await;
-    }
-
-    pub fn freeze(&self) {
-        tied::stop(&self.process.lock().unwrap());
-    }
-
-    pub fn thaw(&self) {
-        tied::cont(&self.process.lock().unwrap());
     }
 
     /// The address that it names as the primary's, unless it is silent for longer than it would have to be busy.
@@ -126,21 +103,16 @@ impl Sentinel {
     }
 }
 
-impl Drop for Sentinel {
-    fn drop(&mut self) {
-        self.kill();
+impl Deref for Sentinel {
+    type Target = Daemon;
+
+    fn deref(&self) -> &Daemon {
+        &self.process
     }
 }
 
-async fn launch(folder: &Path) -> Child {
-    let mut command = tied::tied("redis-server");
-    command.arg(folder.join(FILE)).arg("--sentinel").current_dir(folder);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    tied::spawn(command).await
-}
-
 fn configuration(port: u16, primary: &Server, passwords: &Passwords) -> String {
-    let mut text = format!("port {port}\nbind 127.0.0.1\nlogfile {LOG}\n");
+    let mut text = format!("port {port}\nbind 127.0.0.1\n");
     // After a failure, the next try comes within three to six seconds.
     let lines = ["down-after-milliseconds {} 1000", "failover-timeout {} 3000"];
     writeln!(text, "sentinel monitor {SERVICE} {} 2", primary.announced().replace(':', " ")).unwrap();
@@ -285,7 +257,7 @@ impl Guarded {
             }
         };
         tokio::time::timeout(ANOTHER, named).await.unwrap_or_else(|_| {
-            let logs: Vec<String> = self.sentinels.iter().map(Sentinel::log).collect();
+            let logs: Vec<String> = self.sentinels.iter().map(|sentinel| sentinel.log()).collect();
             panic!("after {ANOTHER:?}, still waiting for another primary; the sentinels say:\n{}", logs.join("\n"))
         })
     }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use harness::faketime::FakeClock;
 use harness::holders::now;
 use harness::proxy::{Proxy, Trip, Way};
-use harness::sentinel::Sentinel;
 use harness::server::Server;
 use redis::cmd;
 use tokio::time::sleep;
@@ -164,9 +163,9 @@ async fn strike(world: &World, server: &Server, fault: &Fault) {
         FaultKind::MoveSlot => world.move_slot(fault.victim, fault.lasts).await,
         FaultKind::FreezeSentinels(many) => {
             let frozen = || world.sentinels().iter().cycle().skip(fault.victim).take(many);
-            frozen().for_each(Sentinel::freeze);
+            frozen().for_each(|sentinel| sentinel.freeze());
             sleep(fault.lasts).await;
-            frozen().for_each(Sentinel::thaw);
+            frozen().for_each(|sentinel| sentinel.thaw());
         }
         FaultKind::RestartSentinel => {
             let sentinel = &world.sentinels()[fault.victim % world.sentinels().len()];
