@@ -1,8 +1,0 @@
-use distlock::{LockError, distributed_lock};
-
-#[distributed_lock(key = "order:<id>", mode = "read")]
-async fn pay(id: u64) -> Result<u64, LockError> {
-    Ok(id)
-}
-
-fn main() {}
