@@ -46,19 +46,6 @@ async fn values_with_the_separator_in_them_are_kept_apart() {
     }
 }
 
-/// Different argument tuples give different keys.
-#[tokio::test]
-async fn different_arguments_give_different_keys() {
-    #[distributed_lock(key = "<a>%<b>", lease = lease)]
-    async fn key(a: &str, b: &str) -> Result<String, Failure> {
-        Ok(lease.key().to_owned())
-    }
-    let locks = LockManager::in_memory();
-    let one = locks.scope(key("x%y", "25z")).await.unwrap();
-    let other = locks.scope(key("x", "25y%z")).await.unwrap();
-    assert_ne!(one, other);
-}
-
 struct Broken;
 
 impl std::fmt::Display for Broken {

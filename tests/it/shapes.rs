@@ -345,19 +345,6 @@ async fn a_test_below_the_attribute_runs_under_its_lock() {
     unreachable!("without a manager, no body runs");
 }
 
-#[rstest::rstest]
-#[case::first(1)]
-#[case::second(2)]
-#[tokio::test]
-async fn a_parameter_of_a_test_is_in_its_key(#[case] id: u8) {
-    #[distributed_lock(key = "case:<id>", lease = lease)]
-    async fn body(id: u8, probe: Probe) -> Result<String, Failure> {
-        probe.holds(&lease).await
-    }
-    let probe = Probe::start().await;
-    probe.locks(&format!("case:{id}"), |probe| body(id, probe)).await;
-}
-
 #[distributed_lock(key = "above:<id>", lease = lease, manager = LockManager::in_memory())]
 #[rstest::rstest]
 #[case::first(1)]

@@ -211,18 +211,3 @@ fn a_panic_is_where_it_was_written() {
     let (said, located) = seen.strip_prefix("at line ").and_then(|seen| seen.split_once(' ')).unwrap();
     assert_eq!(said, located);
 }
-
-/// A signature with everything that is to be kept. That it is kept is seen by the lints' test and by the compiler.
-mod kept {
-    use super::{LockError, distributed_lock};
-
-    #[distributed_lock(key = "kept")]
-    pub(super) async fn visible() -> Result<(), LockError> {
-        Ok(())
-    }
-}
-
-#[test]
-fn visibility_is_kept() {
-    drop(kept::visible());
-}

@@ -1,10 +1,21 @@
 //! Whose result it is: another function, another key or another fingerprint makes another request.
 
+use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use distlock::distributed_lock;
 
 use super::*;
+
+async fn is_another_request<T: Debug>(
+    first: impl Future<Output = Result<T, LockError>>,
+    second: impl Future<Output = Result<T, LockError>>,
+) {
+    let locks = LockManager::in_memory();
+    locks.scope(first).await.unwrap();
+    let answer = locks.scope(second).await;
+    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
+}
 
 /// What handles an event: two functions of one name, in two types.
 mod handlers {
@@ -39,22 +50,12 @@ mod handlers {
 
 #[tokio::test]
 async fn a_method_of_the_same_name_on_another_type_gets_no_result() {
-    let both = async {
-        handlers::SendReceipt.handle(1).await.unwrap();
-        handlers::BookRevenue.handle(1).await
-    };
-    let booked = LockManager::in_memory().scope(both).await;
-    assert!(matches!(booked, Err(LockError::DifferentRequest { .. })), "{booked:?}");
+    is_another_request(handlers::SendReceipt.handle(1), handlers::BookRevenue.handle(1)).await;
 }
 
 #[tokio::test]
 async fn a_function_of_the_same_name_in_another_module_gets_no_result() {
-    let both = async {
-        handlers::elsewhere::handle(1).await.unwrap();
-        handlers::BookRevenue.handle(1).await
-    };
-    let booked = LockManager::in_memory().scope(both).await;
-    assert!(matches!(booked, Err(LockError::DifferentRequest { .. })), "{booked:?}");
+    is_another_request(handlers::elsewhere::handle(1), handlers::BookRevenue.handle(1)).await;
 }
 
 #[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
@@ -64,22 +65,12 @@ async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
 
 #[tokio::test]
 async fn one_key_alone_gets_no_result_of_several() {
-    let both = async {
-        reserve(&[1, 2]).await.unwrap();
-        reserve(&[1]).await
-    };
-    let reserved = LockManager::in_memory().scope(both).await;
-    assert!(matches!(reserved, Err(LockError::DifferentRequest { .. })), "{reserved:?}");
+    is_another_request(reserve(&[1, 2]), reserve(&[1])).await;
 }
 
 #[tokio::test]
 async fn several_keys_get_no_result_of_the_first_alone() {
-    let both = async {
-        reserve(&[1]).await.unwrap();
-        reserve(&[1, 2]).await
-    };
-    let reserved = LockManager::in_memory().scope(both).await;
-    assert!(matches!(reserved, Err(LockError::DifferentRequest { .. })), "item 2 isn't reserved: {reserved:?}");
+    is_another_request(reserve(&[1]), reserve(&[1, 2])).await;
 }
 
 #[tokio::test]
@@ -136,31 +127,20 @@ mod generic {
 #[tokio::test]
 async fn a_method_of_a_generic_type_gets_no_result_of_another_type() {
     use generic::{Charge, Refund, Worker};
-    let both = async {
-        Worker::<Charge>(PhantomData).handle(1).await.unwrap();
-        Worker::<Refund>(PhantomData).handle(1).await
-    };
-    let answer = LockManager::in_memory().scope(both).await;
-    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
+    is_another_request(Worker::<Charge>(PhantomData).handle(1), Worker::<Refund>(PhantomData).handle(1)).await;
 }
 
 #[tokio::test]
 async fn a_generic_function_gets_no_result_of_another_type() {
-    let both = async {
-        generic::process(1, PhantomData::<fn() -> generic::Charge>).await.unwrap();
-        generic::process(1, PhantomData::<fn() -> generic::Refund>).await
-    };
-    let answer = LockManager::in_memory().scope(both).await;
-    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
+    is_another_request(
+        generic::process(1, PhantomData::<fn() -> generic::Charge>),
+        generic::process(1, PhantomData::<fn() -> generic::Refund>),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn a_provided_method_of_a_trait_gets_no_result_of_another_type() {
     use generic::Handler;
-    let both = async {
-        generic::SendReceipt.handle(1).await.unwrap();
-        generic::BookRevenue.handle(1).await
-    };
-    let answer = LockManager::in_memory().scope(both).await;
-    assert!(matches!(answer, Err(LockError::DifferentRequest { .. })), "{answer:?}");
+    is_another_request(generic::SendReceipt.handle(1), generic::BookRevenue.handle(1)).await;
 }

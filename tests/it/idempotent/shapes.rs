@@ -182,13 +182,3 @@ async fn a_field_may_be_added_to_a_result() {
     let unused = async { Err::<Receipt, _>(LockError::NotInstalled) };
     assert_eq!(locks.lock("k").idempotent(DAY).run(unused).await.unwrap(), Receipt { number: 7, cents: None });
 }
-
-#[tokio::test]
-async fn one_of_several_keys_is_another_request_than_all_of_them() {
-    let locks = LockManager::in_memory();
-    let ship = async |parcels: &[&str]| pay(locks.lock_all(parcels.iter().copied()), &Work::default()).await;
-    ship(&["a"]).await.unwrap();
-    assert!(matches!(ship(&["a", "b"]).await, Err(LockError::DifferentRequest { .. })));
-    ship(&["b", "a"]).await.unwrap();
-    assert!(matches!(ship(&["b"]).await, Err(LockError::DifferentRequest { .. })));
-}

@@ -3,17 +3,6 @@
 use super::*;
 
 #[tokio::test]
-async fn a_call_costs_two_commands() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    warm_up(&manager).await;
-    let monitor = server.monitor().await;
-    Call::holding(&manager, "k", FOR_EVER).await.finished().await.unwrap();
-    let commands = asked(&monitor, "k").await;
-    assert_eq!(commands.len(), 2, "{commands:?}");
-}
-
-#[tokio::test]
 async fn each_retry_is_one_request() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;

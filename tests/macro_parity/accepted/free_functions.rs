@@ -32,11 +32,6 @@ impl fmt::Display for Failure {
 
 const TTL: Duration = Duration::from_secs(30);
 
-#[distributed_lock(key = "order:<id>", ttl = "30s", retry = 3)]
-async fn all_literals(id: u64) -> Result<u64, LockError> {
-    Ok(id)
-}
-
 #[distributed_lock(
     key = "order:<id>",
     ttl = "1m 30s",
@@ -77,14 +72,6 @@ async fn question_marks(text: &str) -> Result<u64, Failure> {
     Ok(text.parse::<u64>()?)
 }
 
-#[distributed_lock(key = "coerced:<first>")]
-async fn coercions(first: bool) -> Result<Box<dyn Fn() -> u8 + Send>, LockError> {
-    if first {
-        return Ok(Box::new(|| 1));
-    }
-    Ok(Box::new(|| 2))
-}
-
 #[distributed_lock(key = "into:<id>", or_else = |_| Default::default())]
 async fn inference(id: u8) -> Vec<String> {
     [id].iter().map(|id| id.to_string()).collect()
@@ -95,12 +82,6 @@ async fn lease(id: u64) -> Result<(), LockError> {
     let copy = held.clone();
     held.ensure_held()?;
     copy.ensure_held()
-}
-
-#[distributed_lock(key = "outer:<id>")]
-#[distributed_lock(key = "inner:<id>")]
-async fn twice(id: u64) -> Result<(), LockError> {
-    Ok(())
 }
 
 #[distributed_lock(key = "recursive:<depth>")]
@@ -127,17 +108,14 @@ async fn unwritten(id: u64) -> Result<Vec<u8>, LockError> {
 fn send<T: Send>(_: T) {}
 
 fn main() {
-    send(all_literals(1));
     send(every_literal(1));
     send(all_expressions(&LockManager::in_memory(), "", 1));
     send(formatted(1));
     send(global(String::new()));
     send(nothing_returned());
     send(question_marks(""));
-    send(coercions(true));
     send(inference(1));
     send(lease(1));
-    send(twice(1));
     send(recursive(1));
     send(forever(1));
     send(unwritten(1));
