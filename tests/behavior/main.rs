@@ -41,13 +41,13 @@ fn stores() -> Vec<Store> {
     ];
     #[cfg(feature = "all-stores")]
     let stores = stores.into_iter().chain([
-        Store::new("sentinel", ALL, Redis::sentinel).variant(),
-        Store::new("cluster", ALL, Redis::cluster).variant(),
-        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant(),
-        Store::redis("valkey", ALL, Options::default().valkey()).variant(),
-        Store::redis("redis8", ALL, Options::default().redis_8()).variant(),
+        Store::new("sentinel", ALL, Redis::sentinel).variant_of("redis"),
+        Store::new("cluster", ALL, Redis::cluster).variant_of("redis"),
+        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant_of("redis"),
+        Store::redis("valkey", ALL, Options::default().valkey()).variant_of("redis"),
+        Store::redis("redis8", ALL, Options::default().redis_8()).variant_of("redis"),
         Store::new("postgres", ALL, fixture::Postgres::single),
-        Store::new("pgbouncer", ALL, fixture::Postgres::pooled).variant(),
+        Store::new("pgbouncer", ALL, fixture::Postgres::pooled).variant_of("postgres"),
         Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Etcd::start),
         Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::ZooKeeper::start),
         Store {
@@ -90,7 +90,13 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(THREADS);
-    let trials = schedule(stores());
+    let mut stores = stores();
+    // A filter can't select a store together with its variants.
+    if let Ok(family) = std::env::var("BEHAVIOR_STORE") {
+        stores.retain(|store| store.family == family);
+        assert!(!stores.is_empty(), "`BEHAVIOR_STORE` names no store of this build");
+    }
+    let trials = schedule(stores);
     // The build comes first, because it may take longer than a test's timeout.
     #[cfg(feature = "all-stores")]
     if !arguments.list && trials.iter().any(|it| it.name().contains("::command::") && !arguments.is_filtered_out(it)) {
@@ -121,8 +127,8 @@ struct Store {
     name: &'static str,
     capabilities: &'static [Capability],
     is_missing: bool,
-    /// Another topology or server of a store that is listed already.
-    is_variant: bool,
+    /// The store of which this is another topology or server, or else its own name.
+    family: &'static str,
     start: Box<Start>,
     /// These servers start with the store's first test, and end with its last.
     shared: OnceCell<Arc<dyn Fixture>>,
@@ -136,7 +142,7 @@ impl Store {
     ) -> Store {
         let start =
             Box::new(move |route| start(route).map(|fixture| Arc::new(fixture) as Arc<dyn Fixture>).boxed_local());
-        Store { name, capabilities, is_missing: false, is_variant: false, start, shared: OnceCell::new() }
+        Store { name, capabilities, is_missing: false, family: name, start, shared: OnceCell::new() }
     }
 
     fn redis(name: &'static str, capabilities: &'static [Capability], options: Options) -> Store {
@@ -144,8 +150,8 @@ impl Store {
         Store { is_missing, ..Store::new(name, capabilities, move |route| Redis::single(options.clone(), route)) }
     }
 
-    fn variant(self) -> Store {
-        Store { is_variant: true, ..self }
+    fn variant_of(self, family: &'static str) -> Store {
+        Store { family, ..self }
     }
 
     fn trials(self) -> Vec<Trial> {
@@ -156,7 +162,7 @@ impl Store {
             );
         }
         let mut tests: Vec<_> = suite::all().collect();
-        if self.is_variant && is_set("BEHAVIOR_SAMPLE") {
+        if self.family != self.name && is_set("BEHAVIOR_SAMPLE") {
             tests.retain(|test| SAMPLE.iter().any(|name| test.path.ends_with(name)));
             assert_eq!(tests.len(), SAMPLE.len(), "`SAMPLE` names a test that doesn't exist");
         }

@@ -100,18 +100,14 @@ fn all_stores(sample: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the tests of one store. They have its name in theirs, except some of Redis in `it`.
+/// Runs the tests of one store. In `it`, the tests of Redis are those that name no other store.
 pub(crate) fn store(store: &str) -> Result<(), String> {
-    let (behavior, it, topologies): (&str, &str, &[&str]) = match store {
+    let (it, topologies): (&str, &[&str]) = match store {
         // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
         "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
-        "redis" => (
-            "--skip memory:: --skip postgres:: --skip pgbouncer:: --skip etcd:: --skip zookeeper:: --skip kubernetes::",
-            "--skip postgres --skip http::sqlx:: --skip coordination:: --skip project::",
-            REDIS_TOPOLOGIES,
-        ),
-        "postgres" => ("postgres:: pgbouncer::", "postgres http::sqlx::", &[store]),
-        "etcd" | "zookeeper" | "kubernetes" => (&format!("{store}::"), &format!("coordination::{store}::"), &[store]),
+        "redis" => ("--skip postgres --skip http::sqlx:: --skip coordination:: --skip project::", REDIS_TOPOLOGIES),
+        "postgres" => ("postgres http::sqlx::", &[store]),
+        "etcd" | "zookeeper" | "kubernetes" => (&format!("coordination::{store}::"), &[store]),
         _ => return Err(format!("unknown store `{store}`; there are memory, {}", STORES.join(", "))),
     };
     needs::install(&[store])?;
@@ -123,7 +119,7 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
         ("unit tests", &format!("{} stores::{store}::", cargo!(test "--quiet --lib --"))),
         (
             "behaviour suite",
-            &format!("{} {behavior}", cargo!("BEHAVIOR_SAMPLE=true"; test "--quiet --test behavior --")),
+            &format!("BEHAVIOR_STORE={store} {}", cargo!("BEHAVIOR_SAMPLE=true"; test "--quiet --test behavior")),
         ),
         ("tests", &skip_missing(format!("{} {it}", cargo!(test "--quiet --test it --")), &[store])),
     ])?;
