@@ -11,6 +11,7 @@ mod fencing;
 mod shared;
 mod waiting;
 mod results;
+mod operator;
 mod managed;
 #[cfg(test)]
 mod tests;
@@ -56,6 +57,7 @@ pub async fn check(store: Arc<dyn Store>) {
         fencing::rules(&store),
         shared::rules(&store),
         results::rules(&store),
+        operator::rules(&store),
         managed::rules(&store),
     ];
     all_hold(rules.into_iter().flatten()).await;
