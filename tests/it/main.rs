@@ -15,6 +15,7 @@ mod roles;
 
 mod blocking;
 mod compat;
+mod config;
 #[cfg(feature = "redis")]
 mod credentials;
 mod disconnects;

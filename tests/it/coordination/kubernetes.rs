@@ -23,6 +23,7 @@ async fn on_one_server() {
         a_deleted_lease_stays_deleted(&cluster, &locks),
         odd_leases_do_not_block_their_key(&cluster, &locks),
         a_role_may_name_its_leases(&cluster),
+        Box::pin(async { crate::config::prefixes_are_apart(&cluster.url("shop")).await }),
         polite::a_standby_sends_few_requests(&cluster),
         polite::retry_after_is_kept(&cluster),
     );

@@ -23,8 +23,8 @@ Usage: cargo xtask <command>
   robustness
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
-  compare   measures distlock against hand-written code and other locks, and writes docs/comparison.md,
-            docs/recipes.md and docs/resilience.md: about half an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
+  compare   measures distlock against hand-written code and other locks, and writes its reports to
+            target/benchmarks: about half an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
   needs     only installs what `test` needs
   help      this text
 

@@ -1,0 +1,51 @@
+//! One configuration: from a URL, a file and the builder.
+
+use std::time::Duration;
+
+use distlock::{Config, LockManager};
+use serde_json::json;
+
+use crate::fixture::{LONG, connect};
+
+#[tokio::test]
+async fn a_method_comes_before_the_file() {
+    let config: Config =
+        serde_json::from_value(json!({ "url": "memory://", "ttl": "1m 30s", "owner": "file", "retry": null })).unwrap();
+    let locks = LockManager::builder().owner("method").config(config).build().await.unwrap();
+    let guard = locks.lock("k").acquire().await.unwrap();
+    assert_eq!(guard.ttl(), Duration::from_secs(90));
+    assert_eq!(locks.status("k").await.unwrap().holders[0].owner, "method");
+}
+
+#[test]
+fn a_mistake_in_a_file_is_named() {
+    for (config, cause) in [
+        (json!({ "ttl": 30 }), "with its unit"),
+        (json!({ "wait": "10M" }), "`m` for minutes"),
+        (json!({ "tll": "1s" }), "`tll`"),
+    ] {
+        let error = serde_json::from_value::<Config>(config).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_default_wait_is_for_calls_without_a_retry() {
+    let locks = LockManager::builder().url("memory://").wait(LONG).build().await.unwrap();
+    let guard = locks.lock("k").acquire().await.unwrap();
+    assert!(locks.lock("k").retry(0).acquire().await.unwrap_err().is_busy());
+    let (waited, released) = tokio::join!(biased; locks.lock("k").acquire(), guard.release());
+    released.and(waited.map(drop)).unwrap();
+}
+
+/// Only lock managers with the same prefix exclude each other.
+pub(crate) async fn prefixes_are_apart(url: &str) {
+    let with =
+        async |prefix| connect(&format!("{url}{}prefix={prefix}", if url.contains('?') { '&' } else { '?' })).await;
+    let (one, same, other) = (with("shop:").await, with("shop%3A").await, with("billing:").await);
+    let _held = one.lock("prefixed").wait(LONG).acquire().await.unwrap();
+    assert!(same.lock("prefixed").acquire().await.unwrap_err().is_busy());
+    assert_eq!(same.list("").into_vec().await.unwrap()[0].key, "prefixed");
+    assert_eq!(other.list("").into_vec().await.unwrap(), []);
+    drop(other.lock("prefixed").acquire().await.unwrap());
+}
