@@ -37,9 +37,9 @@ use crate::{Backoff, LockError, LockManager};
 pub struct LockManagerBuilder {
     source: Option<Source>,
     /// What the methods have set. It comes before the environment, and that before the file.
-    given: Config,
+    given: Box<Config>,
     reads_env: bool,
-    file: Config,
+    file: Box<Config>,
     /// Of these two, only what a `Config` lacks.
     store: StoreConfig,
     defaults: Defaults,
@@ -51,9 +51,9 @@ impl LockManagerBuilder {
     pub(super) fn new() -> LockManagerBuilder {
         LockManagerBuilder {
             source: None,
-            given: Config::default(),
+            given: Box::default(),
             reads_env: false,
-            file: Config::default(),
+            file: Box::default(),
             store: StoreConfig::default(),
             defaults: Defaults::default(),
             listener: None,
@@ -116,7 +116,7 @@ impl LockManagerBuilder {
     /// # Ok(()) }
     /// ```
     pub fn config(mut self, config: Config) -> Self {
-        self.file = config;
+        *self.file = config;
         self
     }
 
@@ -281,8 +281,8 @@ impl LockManagerBuilder {
     }
 
     fn open(self) -> Result<LockManager, LockError> {
-        let given = if self.reads_env { self.given.or_env()? } else { self.given };
-        let config = given.or(self.file);
+        let given = if self.reads_env { self.given.or_env()? } else { *self.given };
+        let config = given.or(*self.file);
         let defaults = config.defaults(self.defaults)?;
         let unset = || {
             invalid("url", "none is set; call `.url(\"redis://host\")` on the builder, or `.env()` with DISTLOCK_URL")

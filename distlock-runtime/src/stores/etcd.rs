@@ -67,7 +67,7 @@ mod tests {
         for (url, expected) in [
             ("etcd://a/locks", "`?prefix=`"),
             ("etcd://a?timeout=1", "`timeout`"),
-            ("etcds://a?cacert=/missing", "`/missing` of `cacert`: it can't be read"),
+            ("etcds://a?cacert=/missing", "`cacert` must be a readable file, and the file `/missing` can't be read"),
             ("etcds://a?cacert=/dev/zero", "larger than 4 MiB"),
             ("etcd://a?prefix=a?cacert=b", "`prefix` is ambiguous"),
             ("etcds://a?cert=Cargo.toml", "belong together"),

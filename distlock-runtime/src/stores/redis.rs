@@ -20,7 +20,7 @@ use self::topology::redlock::Redlock;
 use self::topology::server::Server;
 use self::topology::store::RedisStore;
 use self::transport::checks::Checks;
-use self::transport::client::client;
+use self::transport::client::{client, is_tls};
 use self::transport::connector::{Setup, Target};
 use self::transport::sentinel::Service;
 pub(super) use self::urls::SCHEMES;
@@ -49,6 +49,15 @@ pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn 
 }
 
 fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
+    let has_tls = match &servers {
+        Servers::One(info) | Servers::Service { primary: info, .. } | Servers::Cluster { like: info, .. } => {
+            is_tls(info)
+        }
+        Servers::Redlock(servers) => servers.iter().all(is_tls),
+    };
+    if !has_tls {
+        config.certificates.none_for("the URL asks for no TLS; begin it with `rediss`")?;
+    }
     let (setup, certificates) = setup(config)?;
     let client = |info| client(info, &certificates);
     Ok(match servers {

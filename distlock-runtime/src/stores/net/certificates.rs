@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::LockError;
 use crate::error::invalid;
@@ -39,12 +39,16 @@ impl Pem {
 
     /// A pipe can be read only once, and a file may be missing while it is rotated.
     fn read(&mut self) -> Result<(), LockError> {
-        if let Some((_, path)) = self.file.as_ref().filter(|(_, path)| self.text.is_empty() || path.is_file()) {
+        if let Some((name, path)) = self.file.as_ref().filter(|(_, path)| self.text.is_empty() || path.is_file()) {
             self.text.clear();
             match File::open(path).and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text)) {
                 Ok(length) if length as u64 > LONGEST_FILE => return Err(self.wrong("it is larger than 4 MiB")),
                 Ok(_) => {}
-                Err(error) => return Err(self.wrong(&format!("it can't be read: {error}"))),
+                Err(error) => {
+                    let reason =
+                        format!("`{name}` must be a readable file, and the file{} can't be read: {error}", shown(path));
+                    return Err(invalid(self.option, reason));
+                }
             }
         }
         if self.text.starts_with("\u{feff}".as_bytes()) {
@@ -53,15 +57,19 @@ impl Pem {
         Ok(())
     }
 
-    /// The error quotes nothing of the text, nor a path that may be a pasted key or a part of a password.
+    /// The error quotes nothing of the text.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
         let Some((name, path)) = &self.file else { return invalid(self.option, reason) };
-        let path = path.to_string_lossy();
-        let may_be_secret = path.len() > 200 || path.contains("-----") || path.contains('@');
-        let path = if may_be_secret { String::new() } else { format!(" `{}`", OneLine(&path)) };
         let name = if *name == self.option { String::new() } else { format!(" of `{name}`") };
-        invalid(self.option, format!("the file{path}{name}: {reason}"))
+        invalid(self.option, format!("the file{}{name}: {reason}", shown(path)))
     }
+}
+
+/// A path may be a pasted key, or a part of a password. Then it isn't shown.
+fn shown(path: &Path) -> String {
+    let path = path.to_string_lossy();
+    let may_be_secret = path.len() > 200 || path.contains("-----") || path.contains('@');
+    if may_be_secret { String::new() } else { format!(" `{}`", OneLine(&path)) }
 }
 
 impl Certificates {

@@ -7,8 +7,13 @@ use crate::error::invalid;
 use crate::stores::net::dial::keepalive;
 use crate::stores::{Certificates, Credentials};
 
+pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {
+    matches!(info.addr(), ConnectionAddr::TcpTls { .. })
+}
+
 /// Makes a client whose connections send without delay and notice their end. The defaults of the `redis` crate leave Nagle's algorithm on,
 /// and notice a dead server only after minutes.
+#[cfg_attr(not(feature = "tls"), allow(unused_variables))]
 pub(crate) fn client(info: ConnectionInfo, certificates: &Certificates) -> Result<Client, LockError> {
     let mut tcp = info.tcp_settings().clone().set_nodelay(true);
     if tcp.keepalive().is_none() {
@@ -19,12 +24,10 @@ pub(crate) fn client(info: ConnectionInfo, certificates: &Certificates) -> Resul
         tcp = tcp.set_user_timeout(std::time::Duration::from_secs(20));
     }
     let info = info.set_tcp_settings(tcp);
-    if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
-        certificates.none_for("the URL asks for no TLS; begin it with `rediss`")?;
-        return Client::open(info).map_err(|error| unusable(&error));
-    }
     #[cfg(feature = "tls")]
-    crate::stores::net::tls::provider();
+    if is_tls(&info) {
+        crate::stores::net::tls::provider();
+    }
     // The crate connects by itself if it has compiled-in roots that the system lacks.
     #[cfg(feature = "tls")]
     if let (None, Some((certificate, key))) = (&certificates.roots, &certificates.client) {
