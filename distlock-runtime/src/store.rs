@@ -208,7 +208,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Starts the lease of each lock again that stands there with its token. It never sets a lock. If there is a result to
     /// [`save`](Lock::save), it's saved in the same step. See also [`Save::late`].
     ///
-    /// `answer` gets the place of a lock and what came of it, as soon as that is known. A lock without an answer is renewed again.
+    /// `answer` is called with each lock's index and result, as soon as that is known. A lock without an answer is renewed again.
     ///
     /// The timeout is half of what the leases have left. For a store with [shards](Self::shard) it is all of that: distlock then
     /// [pings](Self::ping) beside a late renewal, and repeats the renewal if a ping overtakes it.
@@ -218,7 +218,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// without an answer has left. If there is a result to [`save`](Lock::save), it's saved in the same step, and only if the lock is ours.
     /// If that fails, the lock stays.
     ///
-    /// `answer` gets the place of a lock and what came of it, as soon as that is known. The future may be dropped after the last answer.
+    /// `answer` is called with each lock's index and result, as soon as that is known. The future may be dropped after the last answer.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
 
     /// Issues a new fencing token for an exclusive lock that is held, in one step with the check of its token. Returns `None` if the
@@ -228,7 +228,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         let _ = lock;
         let text = "this store issues no fencing token for a lock that is held; ask for one in the calling function";
-        Box::pin(ready(Err(StoreError::permanent(text))))
+        Box::pin(ready(Err(StoreError::permanent(text).because(Cause::NotImplemented))))
     }
 
     /// Returns the saved result of a key, if there is one.

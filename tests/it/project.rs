@@ -1,5 +1,6 @@
 //! Rules for the repository itself.
 
+mod cycles;
 mod files;
 mod layers;
 mod msrv;

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{Rule, granted, granted_in_the_end, lock, release_all, released, rules};
+use super::operator::implemented;
+use super::{Rule, free, granted, granted_in_the_end, lock, release_all, released, rules};
 use crate::FencingToken;
 use crate::store::{Grant, Lock, Store};
 
@@ -10,7 +11,12 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
     if store.check(&fenced("conformance", "anna")).is_err() {
         return Vec::new();
     }
-    rules!(store, tokens_of_a_lock_rise, the_token_of_several_locks_is_above_those_of_each)
+    rules!(
+        store,
+        tokens_of_a_lock_rise,
+        the_token_of_several_locks_is_above_those_of_each,
+        only_a_holder_gets_a_later_token
+    )
 }
 
 fn fenced(key: &'static str, owner: &'static str) -> Lock<'static> {
@@ -52,4 +58,18 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Arc<dyn Store>
         last = token(granted_in_the_end(&store, &both).await, last);
         release_all(&store, &both, &[true; 2]).await;
     }
+}
+
+async fn only_a_holder_gets_a_later_token(store: Arc<dyn Store>) {
+    let held = fenced("conformance:fencing:later", "anna");
+    let first = token(granted(&store, held).await, 0);
+    if let Some(later) = implemented("fencing_token", store.fencing_token(held).await) {
+        let is_higher = later.is_some_and(|later| later.get() > first);
+        assert!(is_higher, "`fencing_token` must give the holder a token above {first}, and not {later:?}");
+    }
+    let has_none = async |lock| implemented("fencing_token", store.fencing_token(lock).await).flatten().is_none();
+    assert!(has_none(fenced(held.key, "ben")).await, "`fencing_token` must return `None` if another holds the lock");
+    released(&store, held).await;
+    assert!(has_none(held).await, "`fencing_token` must return `None` after the release");
+    free(&store, held.key).await;
 }

@@ -3,16 +3,24 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::TryStreamExt;
+use tokio::time::timeout;
 
 use super::{PATIENCE, Rule, free, granted, lock, not_released, refused, released, rules};
 use crate::store::{Cause, Lock, Store, StoreError};
 
 pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
-    rules!(store, a_ping_takes_no_lock, status_names_the_holder, a_list_has_the_held_locks, a_revoked_lock_stays_held)
+    rules!(
+        store,
+        a_ping_takes_no_lock,
+        status_names_the_holder,
+        a_list_has_the_held_locks,
+        a_revoked_lock_stays_held,
+        a_migration_and_a_diagnosis_keep_locks,
+    )
 }
 
 /// Returns `None` if the store has the method's default.
-fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Option<T> {
+pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Option<T> {
     match answer {
         Err(error) if error.is(Cause::NotImplemented) => None,
         Err(error) => panic!("`{method}` returned an error: {error}"),
@@ -68,5 +76,17 @@ async fn a_revoked_lock_stays_held(store: Arc<dyn Store>) {
         let is_revoked = is_revoked.into_inner().unwrap_or_else(PoisonError::into_inner);
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
     }
+    released(&store, held).await;
+}
+
+async fn a_migration_and_a_diagnosis_keep_locks(store: Arc<dyn Store>) {
+    let held = lock("conformance:migrate", "anna");
+    granted(&store, held).await;
+    // The store's user may lack the right to migrate.
+    if store.migrate().await.is_ok() {
+        store.migrate().await.unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
+    }
+    timeout(PATIENCE, store.diagnose(PATIENCE / 10)).await.expect("`diagnose` must keep to its timeout");
+    refused(&store, lock(held.key, "ben")).await;
     released(&store, held).await;
 }

@@ -1,6 +1,7 @@
 //! Stores with mistakes, which the rules must find.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -25,6 +26,7 @@ enum Flaw {
     RenewsAll,
     /// Has an error for a lock that isn't held.
     CantRelease,
+    MigratesOnce,
 }
 
 /// Flaws, each with a part of the text that explains it.
@@ -39,12 +41,13 @@ const FLAWS: &[(Flaw, &str)] = &[
     (Flaw::NoOptions, "or refuse this option in `check`"),
     (Flaw::RenewsAll, "must answer `Lost` for `locks[0]`, and not `Extended`"),
     (Flaw::CantRelease, "must answer `held: false` for `locks[0]`, and not the error `no such lock`"),
+    (Flaw::MigratesOnce, "`migrate` must work a second time"),
 ];
 
 #[tokio::test]
 async fn each_flaw_is_found_and_explained() {
     let checks = FLAWS.iter().map(|(flaw, expected)| async move {
-        let store = Flawed { flaw: *flaw, memory: Arc::default() };
+        let store = Flawed { flaw: *flaw, memory: Arc::default(), is_migrated: false.into() };
         let found = text(tokio::spawn(check(Arc::new(store))).await.unwrap_err().into_panic());
         assert!(found.contains(expected), "{flaw:?}: {found}");
     });
@@ -55,6 +58,7 @@ async fn each_flaw_is_found_and_explained() {
 struct Flawed {
     flaw: Flaw,
     memory: Arc<MemoryStore>,
+    is_migrated: AtomicBool,
 }
 
 impl Flawed {
@@ -74,6 +78,11 @@ impl Store for Flawed {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let is_supported = matches!(self.flaw, Flaw::NoOptions) || !lock.mode.is_shared() && !lock.fenced;
         if is_supported { Ok(()) } else { Err(Unsupported { option: "mode", reason: String::new() }) }
+    }
+
+    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+        let fails = matches!(self.flaw, Flaw::MigratesOnce) && self.is_migrated.swap(true, Ordering::Relaxed);
+        Box::pin(async move { if fails { Err(StoreError::permanent("the table exists")) } else { Ok(()) } })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

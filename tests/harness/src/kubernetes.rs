@@ -28,7 +28,8 @@ pub struct Kubernetes {
 }
 
 pub fn program(name: &str) -> PathBuf {
-    [env!("CARGO_MANIFEST_DIR"), "../../target/tools/kubernetes-server-1.34/bin", name].iter().collect()
+    let package = if name == "kubectl" { "client" } else { "server" };
+    format!("{}/../../target/tools/kubernetes-{package}-1.34/bin/{name}", env!("CARGO_MANIFEST_DIR")).into()
 }
 
 pub fn is_missing() -> bool {

@@ -13,8 +13,10 @@ async fn on_one_server() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;
     let locks = connect(cluster.url("shop")).await;
+    write_kubeconfig(&cluster);
     tokio::join!(
         the_scheduler_is_excluded(&cluster, &locks),
+        Box::pin(kubectl_proxy_brings_a_kubeconfig(&cluster, &locks)),
         a_new_process_takes_over_by_the_servers_clock(&cluster),
         a_silent_holder_is_evicted_after_its_ttl(&cluster.address, |address| cluster.url_at("shop", address)),
         tokens_are_above_the_time(&locks),
@@ -41,8 +43,7 @@ async fn set_role(cluster: &Kubernetes, namespace: &str, rules: &[(&[&str], &[&s
     cluster.request("PUT", &path, Some(role)).await.unwrap();
 }
 
-/// `kube-scheduler` elects its leader with client-go.
-async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
+fn write_kubeconfig(cluster: &Kubernetes) {
     let server = json!({ "server": format!("https://{}", cluster.address), "certificate-authority": cluster.files.path("ca.pem") });
     let config = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "it",
@@ -51,6 +52,27 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
         "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it" } }],
     });
     std::fs::write(cluster.files.path("kubeconfig"), config.to_string()).unwrap();
+}
+
+/// The proxy speaks HTTP/1.1 without TLS, and logs in by itself.
+async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockManager) {
+    let port = free_port();
+    let mut command = tied::tied(program("kubectl"));
+    command.args(["--kubeconfig", &cluster.files.path("kubeconfig"), "--cache-dir", &cluster.files.path("cache")]);
+    command.args(words(&format!("proxy --address=127.0.0.1 --port={port} --api-prefix=/clusters/it/")));
+    let mut proxy = Peer::start(command).await;
+    proxy.until_it_prints("Starting to serve").await;
+    let laptop = connect(format!("kubernetes://shop?server=http://127.0.0.1:{port}/clusters/it")).await;
+    let guard = hold(locks.lock("proxied")).await;
+    assert_eq!(holder(&laptop, "proxied").await, holder(locks, "proxied").await);
+    let (next, ()) = tokio::join!(hold(laptop.lock("proxied").ttl(SHORT).wait(LONG)), release(guard));
+    // Only renewals keep the lock for so long.
+    tokio::time::sleep(2 * SHORT).await;
+    release(next).await;
+}
+
+/// `kube-scheduler` elects its leader with client-go.
+async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     let mut command = tied::tied(program("kube-scheduler"));
     command.args(["--kubeconfig", &cluster.files.path("kubeconfig")]).args(words(
         "--secure-port=0 --leader-elect-resource-namespace=shop --leader-elect-resource-name=job --leader-elect-lease-duration=10s \

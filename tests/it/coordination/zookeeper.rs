@@ -109,7 +109,9 @@ async fn a_lost_answer_leaves_no_second_node() {
 #[tokio::test]
 async fn the_end_of_a_session_stops_its_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
-    let locks = connect(format!("{}?session_timeout=900", server.url())).await;
+    // A ZooKeeper that is still loading its data leaves connections open and silent, so only the timeout ends such an attempt.
+    let url = format!("{}?session_timeout=900", server.url());
+    let locks = builder(url).connect_timeout(LONG / 6).build().await.unwrap();
     let call = |key| locks.lock(key).ttl(FOR_EVER).run(pending::<Result<(), LockError>>());
     let calls = [tokio::spawn(call("a")), tokio::spawn(call("b"))];
     eventually("both locks", async || nodes(&server, "a").await + nodes(&server, "b").await == 2).await;

@@ -57,17 +57,20 @@ async fn a_client_that_does_not_read_keeps_no_row() {
     let pay = |key: u32| {
         deaf.lock(key.to_string()).idempotent(FOR_EVER).run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
-    // This also prepares the statements.
-    for _ in 0..2 {
+    // The batch isn't sent at all if its connection has yet to prepare the statement, so this may take several tries.
+    let commits = async || {
         join_all((0..16).map(pay)).await;
-    }
-    proxy.hold(Way::Replies);
-    let new = deaf.lock("new").ttl(FOR_EVER).acquire();
-    let is_committed = async || other.status("new").await.unwrap().is_held();
-    tokio::select! {
-        _ = futures_util::future::join(join_all((0..16).map(pay)), new) => panic!("the answers were held back"),
-        _ = eventually("the batch to commit", is_committed) => {}
-    }
-    proxy.pass();
-    cycle(&other, "new").await;
+        let key = uuid::Uuid::new_v4().to_string();
+        proxy.hold(Way::Replies);
+        let new = deaf.lock(key.clone()).ttl(FOR_EVER).acquire();
+        let committed = eventually("the commit", async || other.status(&key).await.unwrap().is_held());
+        let is_committed = tokio::select! {
+            _ = futures_util::future::join(join_all((0..16).map(pay)), new) => panic!("the answers were held back"),
+            committed = tokio::time::timeout(LONG / 12, committed) => committed.is_ok(),
+        };
+        proxy.pass();
+        cycle(&other, &key).await;
+        is_committed
+    };
+    eventually("a batch to commit", || commits()).await;
 }

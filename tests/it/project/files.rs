@@ -8,6 +8,11 @@ pub(crate) struct File {
 }
 
 impl File {
+    /// The text without its unit tests.
+    pub(crate) fn code(&self) -> &str {
+        &self.text[..self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len())]
+    }
+
     pub(crate) fn at(&self, line: usize) -> String {
         format!("{}:{line}", self.path.strip_prefix(root()).unwrap().display())
     }

@@ -77,9 +77,7 @@ fn layer(file: &File) -> &str {
 
 /// The lines of a file, with their numbers, without comments and unit tests.
 fn code(file: &File) -> impl Iterator<Item = (&str, usize)> {
-    let tests = file.text.find("#[cfg(test)]\nmod tests {").unwrap_or(file.text.len());
-    let lines = file.text[..tests].lines().zip(1..);
-    lines.filter(|(line, _)| !line.trim_start().starts_with("//"))
+    file.code().lines().zip(1..).filter(|(line, _)| !line.trim_start().starts_with("//"))
 }
 
 /// The names that follow on `crate::` in a line.

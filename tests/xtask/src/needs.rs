@@ -36,6 +36,7 @@ const NEEDS: &[Need] = &[
     ("libcurator-recipes-java", &["zookeeper"], Debian(|| exists("/usr/share/java/curator-recipes.jar"))),
     ("default-jdk-headless", &["zookeeper"], Debian(|| runs("javac", "--version"))),
     ("kubernetes-server", &["kubernetes"], Conda("1.34", "kube-apiserver")),
+    ("kubernetes-client", &["kubernetes"], Conda("1.34", "kubectl")),
     ("protobuf-compiler", &["compare"], Debian(|| runs("protoc", "--version"))),
     ("libprotobuf-dev", &["compare"], Debian(|| exists("/usr/include/google/protobuf/descriptor.proto"))),
     ("prometheus", &["full"], Debian(|| runs("prometheus", "--version") && runs("promtool", "--version"))),
