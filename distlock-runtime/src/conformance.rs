@@ -18,8 +18,8 @@ mod tests;
 
 use std::any::Any;
 use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
@@ -29,6 +29,7 @@ use tokio::time::{sleep, timeout};
 #[allow(deprecated)]
 pub use crate::compat::conformance::check_backend;
 use crate::store::{Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError};
+use crate::sync::Mutex;
 
 /// The ttl of leases that end during a rule. It leaves room for a slow machine, and is no whole number of seconds.
 const SHORT: Duration = Duration::from_millis(4_500);
@@ -244,12 +245,12 @@ impl<'a> Answers<'a> {
     }
 
     fn add(&self, index: usize, answer: Result<bool, StoreError>) {
-        self.by_lock.lock().unwrap_or_else(PoisonError::into_inner)[index].push(answer);
+        self.by_lock.lock()[index].push(answer);
     }
 
     /// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't held, and for one that is.
     fn check(self, method: &str, names: [&str; 2], held: &[bool]) {
-        let by_lock = self.by_lock.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let by_lock = self.by_lock.into_inner();
         for (index, (answers, held)) in by_lock.iter().zip(held).enumerate() {
             let answer = match &answers[..] {
                 [Ok(answer)] if answer == held => continue,

@@ -33,6 +33,7 @@ mod token;
 mod gauge;
 mod clock;
 mod task;
+mod sync;
 #[cfg(test)]
 mod sim;
 

@@ -94,7 +94,7 @@ impl LockManager {
     pub async fn from_env() -> Result<LockManager, LockError> {
         let url = std::env::var("DISTLOCK_URL").ok().filter(|url| !url.trim().is_empty());
         let of_url = url.as_ref().and_then(|url| StoreConfig::of(unquoted(url)).ok()).unwrap_or_default();
-        let is_ignored = |prefix: String| !["", PREFIX, of_url.prefix().unwrap_or(PREFIX)].contains(&unquoted(&prefix));
+        let is_ignored = |prefix: String| !["", of_url.prefix().unwrap_or(PREFIX)].contains(&unquoted(&prefix));
         if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
             events::prefix_ignored();
         }

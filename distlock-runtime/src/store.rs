@@ -139,7 +139,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Err(Unsupported { option, reason: reason.to_owned() })
     }
 
-    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's runtime and on its own.
+    /// Connects the running Tokio runtime. A new lock manager calls it twice: on the caller's runtime and on its own. It must end within
+    /// the [connect timeout](crate::StoreConfig::connect_timeout) of a silent server, because distlock sets no limit of its own.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(ready(Ok(())))
     }
@@ -191,7 +192,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If a lock is [`idempotent`](Lock::idempotent) and its key has a saved result, the answer is [`Acquired::Done`], whoever holds the lock.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>>;
 
-    /// Waits until the lock is acquired. Callers of all processes get it in the order in which they came. Nothing for a store without
+    /// Waits until the lock is acquired. Callers of all processes get it in the order in which they came. Returns `None` for a store without
     /// such a queue: then distlock calls [`acquire`](Self::acquire) again and again.
     ///
     /// The store goes on after errors that pass by themselves, and tells `report` of them. After an [unsettled](StoreError::unsettled) one
@@ -295,7 +296,7 @@ fn lacks(method: &str) -> StoreError {
 /// The future that a store returns. It is boxed, so that a URL can choose the store.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Takes the answer for one of several locks: its place among them, and what came of it.
+/// Takes the answer for one of several locks: its index and its result.
 pub type Answer<'a, T> = &'a (dyn Fn(usize, Result<T, StoreError>) + Send + Sync);
 
 /// Takes the token of a lock that was lost. A store may keep this for as long as [`Store::run_in_background`] runs, and call it on any thread.

@@ -23,10 +23,22 @@ fn a_mistake_in_a_file_is_named() {
         (json!({ "ttl": 30 }), "with its unit"),
         (json!({ "wait": "10M" }), "`m` for minutes"),
         (json!({ "tll": "1s" }), "`tll`"),
+        (json!("redis://:secret@host"), "must be a table"),
     ] {
         let error = serde_json::from_value::<Config>(config).unwrap_err().to_string();
-        assert!(error.contains(cause), "{error}");
+        assert!(error.contains(cause) && !error.contains("secret"), "{error}");
     }
+}
+
+#[test]
+fn an_empty_prefix_and_a_pasted_key_are_refused() {
+    let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=").unwrap_err().to_string();
+    assert!(error.contains("`prefix` is empty"), "{error}");
+    let key = "MC4CAQAwBQYDK2Vw".repeat(4);
+    let builder = LockManager::builder().url("postgres://127.0.0.1:1").client_certificate_files(&key, &key);
+    let error = builder.build_lazy().unwrap_err().to_string();
+    assert!(!error.contains(&key), "{error}");
+    assert_eq!(error.contains("readable file"), cfg!(feature = "postgres"), "{error}");
 }
 
 #[tokio::test]

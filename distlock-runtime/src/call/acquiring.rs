@@ -173,7 +173,8 @@ impl<'a> Acquiring<'a> {
 
     /// Why a caller whose time is over hasn't got the lock.
     pub(super) fn last_refusal(&self, queue: &LocalQueue) -> Refused {
-        queue.refusal(&self.call.engine.owner).map_or_else(Refused::out_of_time, Refused::from)
+        let refusal = queue.refusal(&self.call.engine.owner);
+        refusal.map_or_else(Refused::out_of_time, |refusal| refusal.map_or_else(Refused::Failed, Refused::Held))
     }
 }
 

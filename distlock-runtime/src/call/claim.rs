@@ -96,7 +96,11 @@ impl Claim {
         let answer = self.engine.store.acquire(&locks).await;
         self.engine.admission().breaker.record(&self.acquisition.request.keys, answer.as_ref().err());
         let refused = match granted(answer) {
-            Ok(grant) => return self.accept(grant, sent),
+            Ok(grant) => {
+                let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
+                self.is_unsettled = lease.is_err();
+                return lease;
+            }
             Err(refused) => refused,
         };
         let is_unsettled = match &refused {
@@ -109,12 +113,6 @@ impl Claim {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
         Err(refused)
-    }
-
-    fn accept(&mut self, grant: Grant, sent: Time) -> Result<Lease, Refused> {
-        let lease = accept(&self.engine, self.acquisition.clone(), grant, sent)?;
-        self.is_unsettled = false;
-        Ok(lease)
     }
 
     /// Has the watchdog release what a request may have left. The token must not be used again.
@@ -204,11 +202,5 @@ impl Refused {
             Refused::Late => StoreError::unanswered("the lock was granted only after its lease had ended"),
         };
         LockError::Store { operation: format!("acquire lock `{}`", key(source.index())), attempts, source }.into()
-    }
-}
-
-impl From<Result<Refusal, StoreError>> for Refused {
-    fn from(refusal: Result<Refusal, StoreError>) -> Refused {
-        refusal.map_or_else(Refused::Failed, Refused::Held)
     }
 }

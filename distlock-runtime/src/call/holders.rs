@@ -1,13 +1,14 @@
 //! Who counts as a holder during a shutdown, and may therefore take further locks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, ThreadId};
 
 use tokio::task;
 
 use super::frames;
 use crate::lease::Lease;
+use crate::sync::Mutex;
 
 tokio::task_local! {
     static BLOCKING: Lease;
@@ -17,7 +18,7 @@ tokio::task_local! {
 pub(super) fn is_holder(manager: u64, guards: &Guards) -> bool {
     frames::find(manager, Lease::is_held).is_some()
         || BLOCKING.try_with(Lease::is_held).unwrap_or(false)
-        || guards.counts().contains_key(&Caller::current())
+        || guards.0.lock().contains_key(&Caller::current())
 }
 
 /// Runs a blocking closure as a holder.
@@ -32,12 +33,8 @@ pub(super) struct Guards(Mutex<HashMap<Caller, usize>>);
 impl Guards {
     pub(super) fn count(self: &Arc<Self>) -> CountedGuard {
         let caller = Caller::current();
-        *self.counts().entry(caller).or_default() += 1;
+        *self.0.lock().entry(caller).or_default() += 1;
         CountedGuard { guards: self.clone(), caller }
-    }
-
-    fn counts(&self) -> MutexGuard<'_, HashMap<Caller, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -49,7 +46,7 @@ pub(super) struct CountedGuard {
 
 impl Drop for CountedGuard {
     fn drop(&mut self) {
-        let mut counts = self.guards.counts();
+        let mut counts = self.guards.0.lock();
         if let Some(count @ 2..) = counts.remove(&self.caller) {
             counts.insert(self.caller, count - 1);
         }

@@ -36,7 +36,10 @@ async fn a_lock_has_one_holder(store: Arc<dyn Store>) {
     granted(&store, anna).await;
     let refusal = refused(&store, ben).await;
     assert_eq!((refusal.index, refusal.holder.as_str()), (0, "anna"), "a refusal names the holder");
-    assert!(refusal.remaining > LONG / 2 && refusal.remaining <= LONG, "{refusal:?} has the rest of the lease");
+    let is_rest = |remaining| remaining > LONG / 2 && remaining <= LONG;
+    assert!(is_rest(refusal.remaining), "{refusal:?} must have the rest of a lease of {LONG:?}");
+    renewed(&store, anna).await;
+    assert!(is_rest(refused(&store, ben).await.remaining), "`renew` must start the lease again, and not add to it");
     released(&store, anna).await;
     granted_in_the_end(&store, &[ben]).await;
     released(&store, ben).await;
@@ -59,7 +62,8 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Arc<dyn Store>) {
 }
 
 async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Arc<dyn Store>) {
-    let short = ["a", "A", "ä", "a ", "/a", ".a", "_a", ":a"].map(|end| format!("conformance:key:{end}"));
+    let short =
+        ["a", "A", "ä", "ö", "🔒", "🔑", "a ", "/a", ".a", "_a", ":a"].map(|end| format!("conformance:key:{end}"));
     let long = ["a", "b"].map(|end| format!("{:-<1023}{end}", "conformance:key:"));
     let keys = [&short[..], &long].concat();
     let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..lock("", "anna") }).collect();

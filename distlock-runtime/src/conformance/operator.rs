@@ -1,12 +1,13 @@
 //! The rules for the methods that a store may leave out. Each is checked only if the store implements it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 
 use super::{PATIENCE, Rule, free, granted, lock, not_released, refused, released, rules};
 use crate::store::{Cause, Lock, Store, StoreError};
+use crate::sync::Mutex;
 
 pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
     rules!(
@@ -70,10 +71,10 @@ async fn a_revoked_lock_stays_held(store: Arc<dyn Store>) {
         refused(&store, lock(held.key, "ben")).await;
         let is_revoked = Mutex::new(false);
         let answer = |_, answer: Result<_, StoreError>| {
-            *is_revoked.lock().unwrap_or_else(PoisonError::into_inner) = answer.is_err_and(|error| error.is_revoked());
+            *is_revoked.lock() = answer.is_err_and(|error| error.is_revoked());
         };
         store.renew(&[held], &answer).await;
-        let is_revoked = is_revoked.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let is_revoked = is_revoked.into_inner();
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
     }
     released(&store, held).await;

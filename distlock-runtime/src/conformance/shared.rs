@@ -55,7 +55,7 @@ async fn callers_share_a_lock_in_one_mode(store: Arc<dyn Store>) {
             } else {
                 let refusal = refused(&store, ben).await;
                 assert_eq!(refusal.holder, "anna", "a refusal of {second:?} names the holder for {first:?}");
-                assert!(refusal.remaining > LONG / 2, "{refusal:?} has the rest of the lease");
+                assert!(refusal.remaining > LONG / 2, "{refusal:?} must have the rest of a lease of {LONG:?}");
             }
             released(&store, anna).await;
             free(&store, key).await;

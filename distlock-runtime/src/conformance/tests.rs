@@ -38,6 +38,10 @@ const FLAWS: &[(Flaw, &str)] = &[
     (Flaw::ChangesKeys(|key| key.chars().take(60).collect()), "(1024 bytes) for another key"),
     (Flaw::ChangesKeys(str::to_lowercase), "`conformance:key:A` (17 bytes) for another key"),
     (Flaw::ChangesKeys(|key| key.replace(['/', '.', ':'], "_")), "`conformance:key:.a` (18 bytes) for another key"),
+    (
+        Flaw::ChangesKeys(|key| key.replace(|c: char| !c.is_ascii(), "?")),
+        "`conformance:key:ö` (18 bytes) for another key",
+    ),
     (Flaw::NoOptions, "or refuse this option in `check`"),
     (Flaw::RenewsAll, "must answer `Lost` for `locks[0]`, and not `Extended`"),
     (Flaw::CantRelease, "must answer `held: false` for `locks[0]`, and not the error `no such lock`"),

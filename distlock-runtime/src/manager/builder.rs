@@ -12,7 +12,7 @@ use crate::events::{Callback, Listener, LockEvent, ShownKeys};
 use crate::options::{Defaults, Release, check_timeout};
 use crate::store::{Store, StoreError};
 use crate::stores::registry::Source;
-use crate::stores::{Certificates, PREFIX, StoreConfig};
+use crate::stores::{Certificates, StoreConfig};
 use crate::{Backoff, LockError, LockManager};
 
 /// Sets up a [`LockManager`]. Say where the locks are, most often with [`url`](Self::url). Everything else has a default.
@@ -76,7 +76,7 @@ impl LockManagerBuilder {
     /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
     /// | `memory://` | this process, for tests |
     ///
-    /// Every store takes `?prefix=`: lock managers with different ones share no lock. With TLS, `?cacert=`, `cert` and `key` name PEM files.
+    /// Every store takes `?prefix=`: it keeps the locks of services apart. With TLS, `?cacert=`, `cert` and `key` name PEM files.
     ///
     /// Redis's default port is 6379, and 26379 for sentinels. The pages in `docs/stores/` have all parameters and variables. If your
     /// sentinels have a password, write `?sentinel_password=..` before the `#`, and if they have users,
@@ -337,7 +337,7 @@ impl Config {
             ));
         }
         store.certificates = Certificates { roots: self.cacert, client: self.cert.zip(self.cert_key) };
-        store.prefix = self.prefix.filter(|prefix| prefix != PREFIX);
+        store.prefix = self.prefix;
         store.schema = self.schema;
         store.connect_timeout = self.connect_timeout;
         store.pool_size = self.pool_size;

@@ -124,8 +124,8 @@ impl Value<'_> {
         Err(why.to_owned())
     }
 
-    fn number<T: std::str::FromStr<Err = std::num::ParseIntError>>(self) -> Result<T, String> {
-        self.text()?.parse().map_err(|error: T::Err| error.to_string())
+    fn number<T: std::str::FromStr>(self) -> Result<T, String> {
+        self.text()?.parse().map_err(|_| "write a whole number that is neither negative nor huge".to_owned())
     }
 
     fn duration(self) -> Result<Duration, String> {
@@ -160,10 +160,14 @@ impl fmt::Debug for Config {
 impl<'de> serde::Deserialize<'de> for Config {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Config, D::Error> {
         use serde::de::Error;
-        use serde_json::{Map, Value};
+        use serde_json::Value;
 
         let mut config = Config::default();
-        for (given, value) in Map::deserialize(deserializer)? {
+        // The error of `Map` would quote a URL that stands in place of the table.
+        let Value::Object(settings) = Value::deserialize(deserializer)? else {
+            return Err(Error::custom("the settings of distlock must be a table, with names such as `url`"));
+        };
+        for (given, value) in settings {
             let name = Config::NAMES.iter().find(|name| **name == given);
             let name = name.ok_or_else(|| Error::unknown_field(&given, Config::NAMES))?;
             let wrong = |why: &str| Error::custom(format!("invalid value of `{name}`: {why}"));

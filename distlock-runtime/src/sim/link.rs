@@ -1,4 +1,6 @@
 use std::collections::BTreeMap;
+pub(super) mod batches;
+
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
@@ -7,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use self::batches::{Batches, Kind};
 use super::Process;
-use super::batches::{Batches, Kind};
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError,

@@ -39,7 +39,7 @@ impl StoreConfig {
         &self.url
     }
 
-    /// Returns the prefix of the URL or the builder. Lock managers with different prefixes share no lock.
+    /// Returns the prefix of the URL or the builder. Put it before each key, or keep the locks of each prefix apart.
     pub fn prefix(&self) -> Option<&str> {
         self.url_prefix.as_deref().or(self.prefix.as_deref())
     }
@@ -77,11 +77,23 @@ impl StoreConfig {
         Ok(self.certificates.read()?.client.map(|(certificate, key)| (certificate.text, key.text)))
     }
 
+    /// The builder's `prefix`, unless that only repeats the default of Redis and etcd.
+    fn own_prefix(&self) -> Option<&String> {
+        self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
+    }
+
     /// Adds a URL, and takes out the parameters that all stores have.
     pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
         let (url, [prefix, roots, certificate, key]) = take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
-        if prefix.is_some() && self.prefix.is_some() && prefix != self.prefix {
-            return Err(invalid("prefix", "the URL has another one; remove one of them"));
+        if prefix.is_some() && self.own_prefix().is_some_and(|own| Some(own) != prefix.as_ref()) {
+            return Err(invalid(
+                "prefix",
+                "the URL has another one than the builder, the file or `DISTLOCK_STORE_PREFIX`",
+            ));
+        }
+        // It is what an unset variable leaves. Only the keys of `etcdctl lock` have no prefix.
+        if prefix.as_deref() == Some("") && !url.to_ascii_lowercase().starts_with("etcd") {
+            return Err(invalid("url", "its `prefix` is empty; write one, or remove the parameter"));
         }
         if let Some(path) = roots {
             self.certificates.roots = Some(Pem::file("url", "cacert", path));
@@ -91,7 +103,12 @@ impl StoreConfig {
                 self.certificates.client = Some((Pem::file("url", "cert", certificate), Pem::file("url", "key", key)));
             }
             (None, None) => {}
-            _ => return Err(invalid("url", "`cert` and `key` belong together, and one of them is missing")),
+            _ => {
+                return Err(invalid(
+                    "url",
+                    "its parameters `cert` and `key` belong together, and one of them is missing",
+                ));
+            }
         }
         Ok(StoreConfig { url, url_prefix: prefix, ..self })
     }
@@ -99,7 +116,7 @@ impl StoreConfig {
     /// Refuses each setting that `store` neither `uses` nor `ignores`, and warns of the ignored ones.
     pub(super) fn check(&self, store: &str, uses: &[Setting], ignores: &[Setting]) -> Result<(), LockError> {
         let changed = [
-            self.prefix.as_ref().map(|_| (Setting::Prefix, "prefix")),
+            self.own_prefix().map(|_| (Setting::Prefix, "prefix")),
             self.schema.as_ref().map(|_| (Setting::Schema, "schema")),
             self.connect_timeout.map(|_| (Setting::ConnectTimeout, "connect_timeout")),
             self.certificates.option().map(|option| (Setting::Tls, option)),

@@ -3,13 +3,14 @@
 //! No answer to an acquisition contains a long result. It only says that there is one, and a second request reads it.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 const MOST_BYTES: u32 = 1 << 20;
 
@@ -46,12 +47,12 @@ impl Downloads {
                 break permit;
             }
         };
-        self.state().timeout = time;
+        self.0.lock().timeout = time;
         let answer = read.await;
         if answer.is_ok() {
-            self.state().completed += 1;
+            self.0.lock().completed += 1;
         } else {
-            self.state().failed += 1;
+            self.0.lock().failed += 1;
         }
         answer.map_err(StoreError::nothing_done)
     }
@@ -59,14 +60,14 @@ impl Downloads {
     /// Waits for as long as reads complete. If none even fails, the permits belong to futures that nobody polls. Then the queue is replaced,
     /// and all in it get `None`.
     async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>, StoreError> {
-        let queue = self.state().bytes.clone();
+        let queue = self.0.lock().bytes.clone();
         let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
         loop {
-            let before = self.state().clone();
+            let before = self.0.lock().clone();
             if let Ok(permit) = timeout(time.max(before.timeout) + MARGIN, turn.as_mut()).await {
                 return Ok(permit.ok());
             }
-            let mut state = self.state();
+            let mut state = self.0.lock();
             if state.completed > before.completed || queue.is_closed() {
                 continue;
             }
@@ -78,10 +79,6 @@ impl Downloads {
             state.bytes = all_bytes();
             queue.close();
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -52,6 +52,7 @@ mod tests {
     fn urls_are_read_as_people_paste_them() {
         for (url, expected) in [
             ("etcd://a", "etcd at a:2379 false lock:"),
+            ("etcd://a?prefix=/env=prod/", "etcd at a:2379 false /env=prod/"),
             ("ETCDS://u:p@a:1,b/?prefix=%2Flocks/", "etcd at a:1,b:2379 true /locks/"),
             ("etcd://http://a:1/,http://b:2", "etcd at a:1,b:2 false lock:"),
             ("etcd://http://a:1, HTTPS://b:2?prefix=", "etcd at a:1,b:2 true "),

@@ -30,7 +30,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 
 struct Cluster {
-    target: Target,
+    target: Arc<Target>,
     /// Where a proxy has the API. It is empty, or begins with a slash.
     base_path: String,
     namespace: String,
@@ -92,7 +92,13 @@ fn read(
         ));
     }
     let target = Target::new("Kubernetes", hosts, is_tls.then_some(PROTOCOLS), &parsed, &config)?;
-    Ok(Cluster { target, base_path, namespace, prefix: config.prefix().unwrap_or_default().to_owned(), token_file })
+    Ok(Cluster {
+        target: target.into(),
+        base_path,
+        namespace,
+        prefix: config.url_prefix.unwrap_or_default(),
+        token_file,
+    })
 }
 
 struct Server {
@@ -167,7 +173,7 @@ mod tests {
             read(StoreConfig::of("kubernetes://").unwrap(), files.folder.path(), variable).unwrap();
         assert_eq!(format!("{target} {namespace}"), "Kubernetes at [::1]:6443 shop");
         assert_eq!(
-            (token_file, target.tls.unwrap().certificates().roots.map(|pem| pem.text)),
+            (token_file, target.tls.as_ref().unwrap().certificates().roots.map(|pem| pem.text)),
             (Some(files.path("token").into()), Some(files.pem("ca.pem")))
         );
     }

@@ -4,7 +4,7 @@ mod locks;
 
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
     StoreError, Unsupported, WaitEvent, each, paged,
 };
+use crate::sync::Mutex;
 
 /// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in another process.
 #[derive(Default)]
@@ -58,7 +59,7 @@ impl MemoryStore {
     /// Does one step, which nobody else sees half done. Then it wakes those who wait for that.
     fn step<T>(&self, step: impl FnOnce(&mut Locks, Time) -> (T, Wakers)) -> T {
         // No step panics, so a poisoned mutex still holds sound locks.
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         let (done, wakers) = step(&mut locks, Time::now());
         drop(locks);
         // A waker runs code of the application.

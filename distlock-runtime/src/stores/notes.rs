@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::clock::Time;
 use crate::store::Lock;
+use crate::sync::Mutex;
 
 /// For how long after its lease a lock may matter. A request that had no answer may arrive late, and set the lock again.
 const LATE: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ impl<T> Notes<T> {
     /// Changes the note of a lock, if there is one. The function may also make one, or remove it.
     pub(super) fn change<R>(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Option<T>) -> R) -> R {
         let (now, id) = (Time::now(), [lock.token, lock.key].concat());
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let mut note = state.notes.remove(&id).filter(|(_, until)| now < *until).map(|(note, _)| note);
         let result = change(&mut note);
         if let Some(note) = note {

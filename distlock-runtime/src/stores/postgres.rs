@@ -43,7 +43,7 @@ use crate::store::Store;
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("PostgreSQL", &[Schema, ConnectTimeout, Tls, Credentials, PoolSize], &[])?;
     let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
-    let prefix = config.prefix().filter(|prefix| !prefix.is_empty());
+    let prefix = config.url_prefix.as_deref();
     let chosen = config.schema.as_deref().or(parameters.get("schema")).or(prefix);
     if prefix.is_some() && prefix != chosen {
         return Err(invalid("url", "on PostgreSQL, `prefix` is the name of the schema; remove it, or `schema`"));

@@ -23,6 +23,7 @@ use self::transport::checks::Checks;
 use self::transport::client::{client, is_tls};
 use self::transport::connector::{Setup, Target};
 use self::transport::sentinel::Service;
+use self::transport::stream::Dialer;
 pub(super) use self::urls::SCHEMES;
 use self::urls::Servers;
 use super::config::Setting::{self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck};
@@ -45,7 +46,8 @@ pub(super) fn open_redlock(urls: &[String], config: &StoreConfig) -> Result<Arc<
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.certificates.none_for("a client of the `redis` crate has its own certificates")?;
     let client = client(own.get_connection_info().clone(), &Certificates::default())?;
-    Ok(over_one(Target::Server(Arc::new(client)), Setup { tls: None, ..setup(config)?.0 }))
+    let dialer = Dialer { tls: None, timeout: config.connect_timeout() };
+    Ok(over_one(Target::Server(Arc::new(client)), Setup { dialer, ..setup(config)?.0 }))
 }
 
 fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -65,7 +67,7 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
         Servers::Service { name, sentinels, primary } => {
             let sentinels = sentinels.into_iter().map(client).collect::<Result<_, _>>()?;
             let primary = client(primary)?.get_connection_info().clone();
-            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.tls.clone()))), setup)
+            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.dialer.clone()))), setup)
         }
         Servers::Cluster { seeds, like } => {
             let identity = setup.identity.clone();
@@ -103,8 +105,7 @@ fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
     let certificates = tls.certificates();
     let setup = Setup {
         prefix,
-        connect_timeout: config.connect_timeout(),
-        tls: Some(tls),
+        dialer: Dialer { tls: Some(tls), timeout: config.connect_timeout() },
         has_batches: true,
         credentials: config.credentials.clone(),
         replica_acks: config.replica_acks,

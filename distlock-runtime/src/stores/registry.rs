@@ -1,7 +1,7 @@
 //! Chooses the store by the scheme of its URL.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 
 use tracing::warn;
 
@@ -12,6 +12,7 @@ use super::{MemoryStore, redis};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
+use crate::sync::Mutex;
 
 pub(crate) type Opened = Result<Arc<dyn Store>, LockError>;
 type Open = Arc<dyn Fn(&StoreConfig) -> Opened + Send + Sync>;
@@ -73,7 +74,7 @@ pub(crate) fn register(
 ) -> Result<(), LockError> {
     let scheme = scheme.to_ascii_lowercase();
     let is_scheme = !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    let mut schemes = SCHEMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut schemes = SCHEMES.lock();
     if !is_scheme || schemes.contains_key(&scheme) {
         return Err(invalid("scheme", "it must be a new name of letters, digits, `+`, `-` and `.`, without `://`"));
     }
@@ -88,7 +89,7 @@ pub(crate) fn register(
 
 fn open_url(url: &str, config: StoreConfig) -> Opened {
     let scheme = url.split_once("://").map(|(scheme, _)| scheme).or(is_memory(url).then_some("memory"));
-    let schemes = SCHEMES.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let schemes = SCHEMES.lock().clone();
     if let Some(open) = schemes.get(&scheme.unwrap_or_default().to_ascii_lowercase()) {
         return open(&config.with_url(url)?);
     }

@@ -47,7 +47,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if root.contains(',') {
         return Err(invalid("url", "write the path once, behind the last server: `h1,h2,h3/path`"));
     }
-    let layout = match config.prefix() {
+    let layout = match config.url_prefix.as_deref() {
         None => Layout::new(&decoded(root)?)?,
         Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,
         Some(_) => return Err(invalid("url", "on ZooKeeper, `prefix` is the path; remove one of them")),

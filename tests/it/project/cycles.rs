@@ -10,7 +10,7 @@ type Module = Vec<String>;
 fn no_file_is_part_of_an_import_cycle() {
     for folder in ["src", "distlock-runtime/src", "distlock-macros/src", "distlock-cli/src"] {
         let files = files(&[folder], "rs");
-        let sources = files.iter().map(|file| (module(file), file.code())).filter(|(module, _)| module != &["sim"]);
+        let sources = files.iter().map(|file| (module(file), file.code()));
         none_of(&format!("modules of {folder} in a cycle"), in_cycles(&sources.collect()));
     }
 }

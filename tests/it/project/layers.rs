@@ -10,7 +10,7 @@ const LAYERS: &[&str] =
 
 /// What everybody may import, from the top down, too.
 const GROUND: &[&str] =
-    &["options", "backoff", "key", "error", "store", "text", "fence", "token", "gauge", "task", "clock"];
+    &["options", "backoff", "key", "error", "store", "text", "fence", "token", "gauge", "task", "clock", "sync"];
 
 /// What only some layers may name. The simulation puts something in their place, so that it can repeat a run exactly. It has no real store,
 /// and no listener.

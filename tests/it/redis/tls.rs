@@ -251,11 +251,12 @@ impl Drop for Ended {
 async fn the_files_of_a_url_may_have_a_bom_and_are_rotated() {
     let secure = secure().await;
     let file = secure.files.path("rotated.pem");
+    let bom = "\u{feff}".as_bytes();
     std::fs::write(&file, Certificates::new().pem("ca.pem")).unwrap();
     let url = format!("{}?cacert={file}", secure.url);
     let locks = builder(&url).build_lazy().unwrap();
     assert!(locks.ping().await.is_err());
-    std::fs::write(&file, ["\u{feff}".as_bytes(), &secure.authority].concat()).unwrap();
+    std::fs::write(&file, [bom, &secure.pem("stranger.pem"), bom, &secure.authority].concat()).unwrap();
     eventually("the new authority to count", async || locks.ping().await.is_ok()).await;
     crate::config::prefixes_are_apart(&url).await;
 }

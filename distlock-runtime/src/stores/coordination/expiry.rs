@@ -4,11 +4,11 @@
 //! the lease is over, whatever the wall clocks say.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::{Node, State, rules};
 use crate::clock::Time;
+use crate::sync::Mutex;
 
 /// What a refusal reports for the lock of another client, which tells no ttl.
 const UNKNOWN: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ struct Observation {
 impl Observations {
     /// Notes the front of a key's queue, and returns the time that each of its nodes has left.
     pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
-        let mut by_key = self.by_key();
+        let mut by_key = self.0.lock();
         let known = by_key.remove(key).map(|observed| observed.nodes).unwrap_or_default();
         let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else { return Vec::new() };
         let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
@@ -59,11 +59,7 @@ impl Observations {
     }
 
     pub(super) fn forget_old(&self, now: Time) {
-        self.by_key().retain(|_, observed| now < observed.until);
-    }
-
-    fn by_key(&self) -> MutexGuard<'_, HashMap<String, Observed>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().retain(|_, observed| now < observed.until);
     }
 }
 

@@ -1,12 +1,12 @@
 //! What this store has written for each of its callers, or may have.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::{Node, Reply};
 use crate::clock::Time;
 use crate::store::Lock;
+use crate::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Registry(Mutex<State>);
@@ -90,12 +90,12 @@ impl Record {
 
 impl Registry {
     pub(super) fn get(&self, lock: &Lock<'_>) -> Option<Record> {
-        self.state().records.get(&id(lock)).cloned()
+        self.0.lock().records.get(&id(lock)).cloned()
     }
 
     /// Keeps a caller's node from being cleaned up for a ttl, which outlasts any lease that begins now. Returns the record so far.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (Attempt<'a>, Record) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let record = state.records.entry(id(lock)).or_default();
         record.needed = Time::now().saturating_add(lock.ttl);
         record.timeout = lock.timeout;
@@ -118,7 +118,7 @@ impl Registry {
 
     /// Notes that a node is about to be created. `charge` gets the used part of the budget. Returns the doubt so far.
     pub(super) fn creating(&self, lock: &Lock<'_>, charge: impl FnOnce(usize) -> Reply<usize>) -> Reply<Option<Time>> {
-        let (mut state, now) = (self.state(), Time::now());
+        let (mut state, now) = (self.0.lock(), Time::now());
         let State { records, used } = &mut *state;
         let record = records.entry(id(lock)).or_default();
         if record.charge.is_none() {
@@ -132,11 +132,11 @@ impl Registry {
 
     /// Changes a record, unless a release has removed it meanwhile.
     pub(super) fn change(&self, lock: &Lock<'_>, change: impl FnOnce(&mut Record)) {
-        self.state().records.get_mut(&id(lock)).map(change);
+        self.0.lock().records.get_mut(&id(lock)).map(change);
     }
 
     pub(super) fn remove_if(&self, lock: &Lock<'_>, is_over: impl FnOnce(&mut Record) -> bool) {
-        let (mut state, id) = (self.state(), id(lock));
+        let (mut state, id) = (self.0.lock(), id(lock));
         if state.records.get_mut(&id).is_some_and(|record| is_over(record) && record.attempts == 0) {
             state.used -= state.records.remove(&id).and_then(|record| record.charge).unwrap_or_default();
         }
@@ -144,7 +144,7 @@ impl Registry {
 
     /// The keys, tokens and timeouts of some records.
     pub(super) fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<(String, String, Duration)> {
-        let state = self.state();
+        let state = self.0.lock();
         let wanted = state.records.iter().filter(|(_, record)| is_wanted(record));
         wanted.map(|((key, token), record)| (key.clone(), token.clone(), record.timeout)).collect()
     }
@@ -152,11 +152,7 @@ impl Registry {
     /// The timeout of any caller that waits.
     pub(super) fn timeout_of_a_waiter(&self) -> Option<Duration> {
         let waits = |record: &&Record| record.node.as_ref().is_some_and(|node| node.entry.waits());
-        self.state().records.values().find(waits).map(|record| record.timeout)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().records.values().find(waits).map(|record| record.timeout)
     }
 }
 

@@ -1,7 +1,6 @@
 //! gRPC requests to whichever member answers.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,8 +15,9 @@ use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchR
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
-use crate::stores::net::link::{Attempt, Connection, Link, Task};
+use crate::stores::net::link::{Attempt, Connection, Link};
 use crate::stores::net::target::Target;
+use crate::sync::Mutex;
 
 pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 
@@ -32,7 +32,6 @@ pub(super) struct Client {
     /// A key that the user may read.
     probe: Range,
     link: Link<Member>,
-    next_host: Arc<AtomicUsize>,
     pub(super) runtime: Handle,
 }
 
@@ -50,8 +49,7 @@ enum Failure {
 
 impl Client {
     pub(super) fn new(target: Target, probe: Range, runtime: Handle) -> Client {
-        let next_host = Arc::new(fastrand::usize(..target.hosts.len()).into());
-        Client { target: Arc::new(target), probe, link: Link::new(), next_host, runtime }
+        Client { target: Arc::new(target), probe, link: Link::new(), runtime }
     }
 
     pub(super) async fn connection(&self) -> Reply<Arc<Connection<Member>>> {
@@ -59,7 +57,7 @@ impl Client {
     }
 
     fn begin(&self, attempt: Attempt<Member>) {
-        self.runtime.spawn(connect(attempt, self.target.clone(), self.next_host.clone(), self.probe.clone()));
+        self.runtime.spawn(connect(attempt, self.target.clone(), self.probe.clone()));
     }
 
     /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked at it.
@@ -113,7 +111,7 @@ impl Client {
     }
 }
 
-async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<AtomicUsize>, probe: Range) {
+async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {
     let read = frame(&Txn::of(vec![probe.get()]));
     let greet = async |stream: Stream| {
         let name = stream.peer.name.clone();
@@ -124,13 +122,7 @@ async fn connect(attempt: Attempt<Member>, target: Arc<Target>, next_host: Arc<A
         member.call::<TxnAnswer>(TXN, read.clone()).await.map_err(|failure| failure.explain_greeting(&member.name))?;
         Ok((member, driver))
     };
-    match target.connect(&next_host, greet).await {
-        Ok((member, driver)) => {
-            let (name, _task) = (member.name.clone(), Task::of(&driver));
-            attempt.serve(Connection::new(member, name), driver).await;
-        }
-        Err(error) => attempt.fail(error),
-    }
+    target.serve(attempt, greet).await;
 }
 
 impl Member {
@@ -143,7 +135,7 @@ impl Member {
             Err(Failure::Status { message, .. }) if message.contains("authentication is not enabled") => None,
             Err(failure) => return Err(failure.explain_greeting(&self.name)),
         };
-        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+        *self.token.lock() = token;
         Ok(())
     }
 
@@ -152,7 +144,7 @@ impl Member {
     }
 
     fn request(&self, path: &str) -> Builder {
-        let token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let token = self.token.lock();
         token.iter().fold(grpc(&self.http, path), |request, token| request.header("token", token))
     }
 

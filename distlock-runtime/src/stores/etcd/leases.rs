@@ -6,7 +6,7 @@
 //! hour of their end, and revoked then. The hours are counted in etcd, each by a lease, so no wall clock can end a result early.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join;
@@ -18,6 +18,7 @@ use super::messages::{Granted, LeaseRequest, Op, Txn, TxnAnswer};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
+use crate::sync::Mutex;
 
 const HOUR: i64 = 3_600;
 
@@ -69,7 +70,7 @@ impl Leases {
             let works = shared.grant.0.borrow().as_ref().map_or(age < SLOW_GRANT, Result::is_ok);
             works && shared.keys < most_keys && age + ttl <= length(class.0)
         };
-        let mut latest = self.latest();
+        let mut latest = self.latest.lock();
         if let Some(shared) = latest.get_mut(&class).filter(is_usable) {
             shared.keys += 1;
             return shared.grant.clone();
@@ -97,11 +98,7 @@ impl Leases {
 
     /// Somebody has revoked a lease.
     pub(super) fn forget(&self) {
-        self.latest().clear();
-    }
-
-    fn latest(&self) -> MutexGuard<'_, HashMap<(i64, bool), Shared>> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock().clear();
     }
 }
 

@@ -1,8 +1,5 @@
 //! Requests for the Leases of one namespace.
 
-use std::path::PathBuf;
-use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -19,9 +16,10 @@ use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::net::http2::{Broken, Response, Stream};
-use crate::stores::net::link::{Attempt, Connection, IoThread, Link, Task};
+use crate::stores::net::http2::{Broken, Response};
+use crate::stores::net::link::{Attempt, IoThread, Link};
 use crate::stores::net::target::Target;
+use crate::sync::Mutex;
 
 /// The kubelet replaces a token long before it expires.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
@@ -35,15 +33,10 @@ pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`
 const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
 
 pub(super) struct Api {
-    pub(super) target: Arc<Target>,
-    base_path: String,
-    pub(super) namespace: String,
-    pub(super) prefix: String,
-    token_file: Option<PathBuf>,
+    pub(super) cluster: Cluster,
     token: Mutex<Option<(String, Time)>>,
     link: Link<Client>,
     throttle: Throttle,
-    next_host: Arc<AtomicUsize>,
     thread: IoThread,
 }
 
@@ -75,20 +68,9 @@ impl Call {
 }
 
 impl Api {
-    pub(super) fn new(Cluster { target, base_path, namespace, prefix, token_file }: Cluster) -> Result<Api, LockError> {
-        let (thread, (token, next_host, throttle)) = (IoThread::start("distlock-kubernetes")?, Default::default());
-        Ok(Api {
-            target: Arc::new(target),
-            base_path,
-            namespace,
-            prefix,
-            token_file,
-            token,
-            link: Link::new(),
-            throttle,
-            next_host,
-            thread,
-        })
+    pub(super) fn new(cluster: Cluster) -> Result<Api, LockError> {
+        let thread = IoThread::start("distlock-kubernetes")?;
+        Ok(Api { cluster, token: Mutex::default(), link: Link::new(), throttle: Throttle::default(), thread })
     }
 
     pub(super) async fn connect(&self) -> Reply<()> {
@@ -103,7 +85,7 @@ impl Api {
     pub(super) async fn version(&self, time: Duration) -> Reply<String> {
         let found = self.call_path("/version", Call::get(time)).await?;
         let version = found.and_then(|found| Some(found.object.get("gitVersion")?.as_str()?.to_owned()));
-        version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.target)))
+        version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.cluster.target)))
     }
 
     /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the server's status when it ends, if there is one.
@@ -119,13 +101,13 @@ impl Api {
     }
 
     fn path(&self, rest: &str) -> String {
-        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace)
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.cluster.namespace)
     }
 
     pub(super) async fn call_path(&self, path: &str, call: Call) -> Reply<Option<Found>> {
         let mut response = self.send(path, &call).await?;
         if response.status == StatusCode::UNAUTHORIZED {
-            *self.cached_token() = None;
+            *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
         let object: Option<Value> = serde_json::from_slice(&response.body).ok();
@@ -137,7 +119,7 @@ impl Api {
                     response.headers.get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
                 Ok(Some(Found { object: object.clone(), date }))
             }
-            _ => Err(explain(&self.target, response.status, detail("/message").unwrap_or("no reason"))),
+            _ => Err(explain(&self.cluster.target, response.status, detail("/message").unwrap_or("no reason"))),
         }
     }
 
@@ -147,7 +129,7 @@ impl Api {
         let mut time = call.time;
         loop {
             time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
-            let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+            let connection = self.link.get_within(time, &self.cluster.target, |attempt| self.begin(attempt)).await?;
             let request = self.request(&connection.client, &call.method, path, time).await?;
             let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
             // The server ends a connection after a 401. After an error of its own, another server may do better.
@@ -175,7 +157,8 @@ impl Api {
         let asked = self.throttle.pause();
         if asked > time / 2 && !is_of_holder {
             let seconds = asked.as_secs() + 1;
-            let text = format!("{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}", self.target);
+            let text =
+                format!("{} has asked for a pause, which lasts another {seconds}s; {THROTTLED}", self.cluster.target);
             return Err(StoreError::transient(text));
         }
         let pause = asked.min(time / 2);
@@ -187,7 +170,8 @@ impl Api {
 
     async fn request(&self, http: &Client, method: &Method, path: &str, time: Duration) -> Reply<Builder> {
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = http.request(method.clone(), &format!("{}{path}", self.base_path)).header("content-type", kind);
+        let request =
+            http.request(method.clone(), &format!("{}{path}", self.cluster.base_path)).header("content-type", kind);
         Ok(match self.token(time).await? {
             Some(token) => request.header("authorization", format!("Bearer {token}")),
             None => request,
@@ -196,16 +180,16 @@ impl Api {
 
     /// One request refreshes an old token. If that fails or takes long, the old one is used: only a 401 says that it has expired.
     async fn token(&self, time: Duration) -> Reply<Option<String>> {
-        let (now, old) = (Time::now(), self.cached_token().clone());
+        let (now, old) = (Time::now(), self.token.lock().clone());
         let new = match old {
             Some((token, read)) if now.saturating_since(read) < TOKEN_AGE => return Ok(Some(token)),
             Some((token, _)) => {
-                *self.cached_token() = Some((token.clone(), now));
+                *self.token.lock() = Some((token.clone(), now));
                 timeout(time / 2, self.read_token()).await.ok().and_then(Result::ok).flatten().or(Some(token))
             }
             None => self.read_token().await?,
         };
-        *self.cached_token() = new.clone().map(|token| (token, now));
+        *self.token.lock() = new.clone().map(|token| (token, now));
         Ok(new)
     }
 
@@ -214,7 +198,10 @@ impl Api {
         let unreadable = |error| {
             StoreError::permanent(format!("the file of `token_file`, or the pod's token, can't be read: {error}"))
         };
-        let token = match (self.target.credentials.fetch(self.target.connect_timeout).await?, &self.token_file) {
+        let token = match (
+            self.cluster.target.credentials.fetch(self.cluster.target.connect_timeout).await?,
+            &self.cluster.token_file,
+        ) {
             (Some(credentials), _) => credentials.password,
             (None, Some(file)) => std::fs::read_to_string(file).map_err(unreadable)?,
             (None, None) => return Ok(None),
@@ -222,27 +209,10 @@ impl Api {
         Ok(Some(token.trim_start_matches('\u{feff}').trim().trim_start_matches("Bearer ").to_owned()))
     }
 
-    fn cached_token(&self) -> MutexGuard<'_, Option<(String, Time)>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+    /// The TLS handshake shows that a server is alive.
     fn begin(&self, attempt: Attempt<Client>) {
-        self.thread.runtime.spawn(connect(attempt, self.target.clone(), self.next_host.clone()));
-    }
-}
-
-/// The TLS handshake shows that a server is alive.
-async fn connect(attempt: Attempt<Client>, target: Arc<Target>, next_host: Arc<AtomicUsize>) {
-    let greet = async |stream: Stream| {
-        let name = stream.peer.name.clone();
-        Client::open(stream, &target).await.map(|(client, driver)| (Connection::new(client, name), driver))
-    };
-    match target.connect(&next_host, greet).await {
-        Ok((connection, driver)) => {
-            let _task = Task::of(&driver);
-            attempt.serve(connection, driver).await;
-        }
-        Err(error) => attempt.fail(error),
+        let target = self.cluster.target.clone();
+        self.thread.runtime.spawn(async move { target.serve(attempt, |stream| Client::open(stream, &target)).await });
     }
 }
 

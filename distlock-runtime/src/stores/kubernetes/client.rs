@@ -1,7 +1,7 @@
 //! Sends requests over HTTP/2, or over HTTP/1.1 to a proxy that has nothing else.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::request::Builder;
@@ -21,6 +21,7 @@ use crate::stores::net::http2::{
 };
 use crate::stores::net::link::Task;
 use crate::stores::net::target::Target;
+use crate::sync::Mutex;
 
 /// How many connections of HTTP/1.1 may be idle, and how many may have a watch. Further waiters poll.
 const MOST_CONNECTIONS: usize = 32;
@@ -71,7 +72,7 @@ impl Client {
         let (response, sender) = http.send(request, body).await?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, LONGEST_BODY).collect().await.map_err(broken)?.to_bytes().into();
-        let mut idle = http.idle();
+        let mut idle = http.idle.lock();
         if idle.len() < MOST_CONNECTIONS {
             idle.push(sender);
         }
@@ -112,7 +113,7 @@ impl Http1 {
     async fn send(&self, request: Builder, body: Bytes) -> Result<(http::Response<Incoming>, Sender), Broken> {
         let request = request.body(Full::new(body)).map_err(|_| broken(BAD_TOKEN))?;
         let idle = {
-            let mut idle = self.idle();
+            let mut idle = self.idle.lock();
             idle.retain(|sender| !sender.is_closed());
             idle.pop()
         };
@@ -133,10 +134,6 @@ impl Http1 {
         });
         let _task = Task::of(&connecting);
         connecting.await.map_err(unprocessed)?
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Sender>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,13 +1,12 @@
 //! Checks the Role at the start. A missing right would otherwise show only at the first renewal or release.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use http::Method;
 use serde_json::{Value, json};
 
 use super::api::{Api, Call, ROLE};
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
+use crate::sync::Mutex;
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
@@ -20,15 +19,16 @@ pub(super) struct Rights(Mutex<Option<Vec<Value>>>);
 impl Rights {
     /// A Role may be limited to the Leases of its keys. Without a `name`, a right to any Lease counts.
     pub(super) async fn read(&self, api: &Api, name: Option<&str>) -> Reply<()> {
-        let review = json!({ "spec": { "namespace": api.namespace } });
-        let found = api.call_path(REVIEWS, Call::with_body(Method::POST, &review, api.target.connect_timeout)).await;
+        let review = json!({ "spec": { "namespace": api.cluster.namespace } });
+        let found =
+            api.call_path(REVIEWS, Call::with_body(Method::POST, &review, api.cluster.target.connect_timeout)).await;
         // A cluster may forbid the question, or have an authorizer that lists no rules.
         let status = found.ok().flatten().and_then(|found| found.object.get("status").cloned());
         let status = status.filter(|status| status.get("incomplete") == Some(&Value::Bool(false)));
-        *self.rules() = status.and_then(|status| status.get("resourceRules")?.as_array().cloned());
+        *self.0.lock() = status.and_then(|status| status.get("resourceRules")?.as_array().cloned());
         let Some(verb) = self.missing(name) else { return Ok(()) };
         let what = name.map_or("Leases".to_owned(), |name| format!("the Lease `{name}`"));
-        Err(StoreError::permanent(format!("our user cannot {verb} {what} in `{}`; {ROLE}", api.namespace)))
+        Err(StoreError::permanent(format!("our user cannot {verb} {what} in `{}`; {ROLE}", api.cluster.namespace)))
     }
 
     /// No Role can limit `create` by name, so we could create a Lease that we can't release. The Role may have changed since it was read.
@@ -41,13 +41,9 @@ impl Rights {
             let names = rule.get("resourceNames").and_then(Value::as_array).filter(|names| !names.is_empty());
             names.zip(name).is_none_or(|(names, name)| names.iter().any(|known| known == name))
         };
-        let rules = self.rules();
+        let rules = self.0.lock();
         let rules = rules.as_ref()?;
         VERBS.into_iter().find(|verb| !rules.iter().any(|rule| grants(rule, verb) && covers(rule)))
-    }
-
-    fn rules(&self) -> MutexGuard<'_, Option<Vec<Value>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

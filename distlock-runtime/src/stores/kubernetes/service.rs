@@ -45,7 +45,7 @@ impl Kubernetes {
     }
 
     fn key(&self, lock: &Lock<'_>) -> String {
-        format!("{}{}", self.0.prefix, lock.key)
+        format!("{}{}", self.0.cluster.prefix, lock.key)
     }
 
     async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
@@ -113,7 +113,8 @@ impl Service for Kubernetes {
 
     async fn connect(&self) -> Reply<()> {
         self.0.connect().await?;
-        self.ping(&Lock { timeout: self.0.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
+        self.ping(&Lock { timeout: self.0.cluster.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) })
+            .await?;
         self.1.read(&self.0, None).await
     }
 
@@ -208,7 +209,7 @@ impl Service for Kubernetes {
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|Found { object, date }| {
-            let key = lease::key(object)?.strip_prefix(&self.0.prefix)?.to_owned();
+            let key = lease::key(object)?.strip_prefix(&self.0.cluster.prefix)?.to_owned();
             Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
@@ -219,7 +220,7 @@ impl Service for Kubernetes {
             Ok(version) => Finding::of_version("Kubernetes", &version, "1.25"),
             Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
         };
-        vec![version, self.0.target.transport()]
+        vec![version, self.0.cluster.target.transport()]
     }
 
     /// Without a watch, the caller reads at the interval of client-go.
@@ -255,6 +256,6 @@ fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
 
 impl fmt::Debug for Kubernetes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, namespace {}", self.0.target, self.0.namespace)
+        write!(f, "{}, namespace {}", self.0.cluster.target, self.0.cluster.namespace)
     }
 }

@@ -24,52 +24,59 @@ pub(crate) struct Pem {
     option: &'static str,
     /// The parameter or the variable that names the file, and its path.
     file: Option<(&'static str, PathBuf)>,
+    /// A pipe can be read only once.
+    is_pipe: bool,
     /// Of a file, what was read last.
     pub(crate) text: Vec<u8>,
 }
 
 impl Pem {
     pub(crate) fn text(option: &'static str, text: Vec<u8>) -> Pem {
-        Pem { option, file: None, text }
+        Pem { option, file: None, is_pipe: false, text }
     }
 
     pub(crate) fn file(option: &'static str, name: &'static str, path: impl Into<PathBuf>) -> Pem {
-        Pem { option, file: Some((name, path.into())), text: Vec::new() }
+        Pem { option, file: Some((name, path.into())), is_pipe: false, text: Vec::new() }
     }
 
-    /// A pipe can be read only once, and a file may be missing while it is rotated.
     fn read(&mut self) -> Result<(), LockError> {
-        if let Some((name, path)) = self.file.as_ref().filter(|(_, path)| self.text.is_empty() || path.is_file()) {
+        if let Some((name, path)) = self.file.as_ref().filter(|_| !self.is_pipe) {
             self.text.clear();
             match File::open(path).and_then(|file| file.take(LONGEST_FILE + 1).read_to_end(&mut self.text)) {
                 Ok(length) if length as u64 > LONGEST_FILE => return Err(self.wrong("it is larger than 4 MiB")),
-                Ok(_) => {}
+                Ok(_) => self.is_pipe = path.metadata().is_ok_and(|file| !file.is_file()),
                 Err(error) => {
-                    let reason =
-                        format!("`{name}` must be a readable file, and the file{} can't be read: {error}", shown(path));
+                    let file = Pem::shown(path);
+                    let reason = format!("`{name}` must be a readable file, and the file{file} can't be read: {error}");
                     return Err(invalid(self.option, reason));
                 }
             }
         }
-        if self.text.starts_with("\u{feff}".as_bytes()) {
-            self.text.drain(..3);
+        // Each file of a concatenated bundle may have a byte order mark.
+        if let Ok(text) = str::from_utf8(&self.text) {
+            self.text = text.replace('\u{feff}', "").into();
         }
         Ok(())
+    }
+
+    /// A path may be a pasted key, or a part of a password. Then it isn't shown.
+    fn shown(path: &Path) -> String {
+        let text = path.to_string_lossy();
+        // The shortest key has 64 characters of base64, which has no dot.
+        let may_be_key = text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
+        if !path.exists() && (may_be_key || text.contains('@')) {
+            String::new()
+        } else {
+            format!(" `{}`", OneLine(&text))
+        }
     }
 
     /// The error quotes nothing of the text.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
         let Some((name, path)) = &self.file else { return invalid(self.option, reason) };
         let name = if *name == self.option { String::new() } else { format!(" of `{name}`") };
-        invalid(self.option, format!("the file{}{name}: {reason}", shown(path)))
+        invalid(self.option, format!("the file{}{name}: {reason}", Pem::shown(path)))
     }
-}
-
-/// A path may be a pasted key, or a part of a password. Then it isn't shown.
-fn shown(path: &Path) -> String {
-    let path = path.to_string_lossy();
-    let may_be_secret = path.len() > 200 || path.contains("-----") || path.contains('@');
-    if may_be_secret { String::new() } else { format!(" `{}`", OneLine(&path)) }
 }
 
 impl Certificates {

@@ -13,25 +13,40 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
-/// After this time, the next server is tried beside a silent one.
+use crate::store::StoreError;
+
+/// After this time at the latest, the next server is tried beside a silent one.
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// TLS and a login take fewer round trips than this.
 const MOST_ROUND_TRIPS: u32 = 8;
 
+pub(crate) trait DialError {
+    /// Whether the server has answered with something that somebody has to fix, such as a wrong password.
+    fn is_permanent(&self) -> bool;
+}
+
+impl DialError for StoreError {
+    fn is_permanent(&self) -> bool {
+        !self.is_transient()
+    }
+}
+
 /// Connects to the first address of `host` that passes `greet`. That must need an answer, since a frozen server still accepts connections.
 ///
 /// # Errors
 ///
-/// At least one. The caller sets the time limit.
-pub(crate) async fn dial<C, E, F: Future<Output = Result<C, E>>>(
+/// At least one. The caller enforces its time limit, `time`.
+pub(crate) async fn dial<C, E: DialError, F: Future<Output = Result<C, E>>>(
     host: impl ToSocketAddrs,
+    time: Duration,
     failed: impl Fn(io::Error) -> E,
     greet: impl Fn(TcpStream) -> F,
 ) -> Result<C, Vec<E>> {
     let addresses = resolve(host).await.map_err(|error| vec![failed(error)])?;
     let (failed, greet) = (&failed, &greet);
-    first_of(addresses, |address| async move { greet(connect(address).await.map_err(failed)?).await }).await
+    let attempt = |address| async move { greet(connect(address).await.map_err(failed)?).await };
+    first_of(addresses, time, E::is_permanent, attempt).await
 }
 
 pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAddr>> {
@@ -52,8 +67,12 @@ pub(crate) fn keepalive() -> TcpKeepalive {
 }
 
 /// Tries the candidates in turn. The next one begins when one has failed, or has had its head start. The first success counts.
+///
+/// After an error that `is_final`, a silent candidate gets only its head start. Otherwise a timeout would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     candidates: Vec<I>,
+    time: Duration,
+    is_final: impl Fn(&E) -> bool,
     attempt: impl Fn(I) -> F,
 ) -> Result<C, Vec<E>> {
     let mut candidates = candidates.into_iter();
@@ -61,13 +80,13 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>>>(
     let mut errors = Vec::new();
     loop {
         pending.extend(candidates.next().map(&attempt));
-        let next =
-            if candidates.len() > 0 { timeout(HEAD_START, pending.next()).await } else { Ok(pending.next().await) };
-        match next {
+        let has_more = candidates.len() > 0;
+        let limit = if has_more || errors.iter().any(&is_final) { HEAD_START.min(time / 4) } else { Duration::MAX };
+        match timeout(limit, pending.next()).await {
             Ok(Some(Ok(connected))) => return Ok(connected),
             Ok(Some(Err(error))) => errors.push(error),
-            Ok(None) => return Err(errors),
-            Err(_) => {}
+            Err(_) if has_more => {}
+            Ok(None) | Err(_) => return Err(errors),
         }
     }
 }
@@ -101,13 +120,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_silent_host_costs_a_pause() {
-        let begin = Instant::now();
-        let attempt = async |host| match host {
-            "silent" => pending().await,
-            "up" => Ok(begin.elapsed()),
-            _ => Err(()),
-        };
-        assert_eq!(first_of(vec!["down", "down", "silent", "down", "up"], attempt).await, Ok(HEAD_START));
+        for (hosts, time, connects, millis) in [
+            ("down down silent down up", 3_000, true, 250),
+            ("silent up", 100, true, 25),
+            ("silent final", 3_000, false, 500),
+        ] {
+            let attempt =
+                async |host| if host == "silent" { pending().await } else { (host == "up").then_some(()).ok_or(host) };
+            let begin = Instant::now();
+            let found =
+                first_of(hosts.split(' ').collect(), Duration::from_millis(time), |host| *host == "final", attempt);
+            assert_eq!((found.await.is_ok(), begin.elapsed().as_millis()), (connects, millis), "{hosts}");
+        }
     }
 
     #[tokio::test]
@@ -115,8 +139,8 @@ mod tests {
         let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
         let greet =
-            async |stream: TcpStream| if stream.peer_addr()? == addresses[0] { pending().await } else { Ok(()) };
-        dial(&addresses[..], |error| error, greet).await.unwrap();
+            async |tcp: TcpStream| if tcp.peer_addr().unwrap() == addresses[0] { pending().await } else { Ok(()) };
+        dial(&addresses[..], HEAD_START, |error| StoreError::transient(error.to_string()), greet).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

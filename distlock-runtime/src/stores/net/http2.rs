@@ -1,9 +1,10 @@
 //! HTTP/2, for etcd's gRPC and for the Kubernetes API.
 
 use std::fmt::Display;
+use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
@@ -19,8 +20,9 @@ use tokio_rustls::TlsConnector;
 use super::Reply;
 use super::certificates::hint;
 use super::dial::{dial, first_of, handshake};
-use super::link::Task;
+use super::link::{Attempt, Connection, Task};
 use super::target::Target;
+use super::tls::is_about_certificates;
 use super::url::Host;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
@@ -82,55 +84,57 @@ pub(crate) struct Peer {
 }
 
 impl Target {
-    /// Connects to the first server that passes `greet`. It begins at `next`, and leaves that behind the server that it chose.
-    pub(crate) async fn connect<C, F: Future<Output = Reply<C>>>(
+    /// Connects to the first server that passes `greet`, and offers that connection until it ends. The next attempt begins behind that server.
+    pub(crate) async fn serve<C, F: Future<Output = Reply<(C, Driver)>>>(
         &self,
-        next: &AtomicUsize,
+        attempt: Attempt<C>,
         greet: impl Fn(Stream) -> F,
-    ) -> Reply<C> {
-        let greet = &greet;
+    ) {
+        let (greet, time) = (&greet, self.connect_timeout);
         let mut hosts: Vec<_> = self.hosts.iter().cloned().enumerate().collect();
-        hosts.rotate_left(next.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
+        hosts.rotate_left(self.next_host.fetch_add(1, Ordering::Relaxed) % self.hosts.len());
         let open = |(index, host): (usize, Host)| async move {
             let host = &host;
             let failed = |error| self.not_connected(host, &error);
-            let dialed = dial((host.name.as_str(), host.port), failed, |tcp| async move {
+            let dialed = dial((host.name.as_str(), host.port), time, failed, |tcp| async move {
                 greet(self.secure(host, tcp).await?).await
             });
             // A server that is silent has no error.
-            let greeted = handshake(self.connect_timeout, dialed).await.ok_or(None)?.map_err(StoreError::of_all)?;
-            next.store(index + 1, Ordering::Relaxed);
-            Ok::<_, Option<StoreError>>(greeted)
+            let (client, driver) = handshake(time, dialed).await.ok_or(None)?.map_err(StoreError::of_all)?;
+            self.next_host.store(index + 1, Ordering::Relaxed);
+            Ok::<_, Option<StoreError>>((Connection::new(client, format!("{} at {host}", self.store)), driver))
         };
-        first_of(hosts, open).await.map_err(|errors| self.unreachable(errors.into_iter().flatten().collect()))
+        match first_of(hosts, time, |_| false, open).await {
+            Ok((connection, driver)) => {
+                let _task = Task::of(&driver);
+                attempt.serve(connection, driver).await;
+            }
+            Err(errors) => attempt.fail(self.unreachable(errors.into_iter().flatten().collect())),
+        }
     }
 
     pub(crate) async fn secure(&self, host: &Host, tcp: TcpStream) -> Reply<Stream> {
-        let failed = |error: &dyn Display| self.not_connected(host, &format_args!("TLS: {error}"));
-        let address = tcp.peer_addr().map_err(|error| self.not_connected(host, &error))?;
+        let failed = |error| self.not_connected(host, &error);
+        let address = tcp.peer_addr().map_err(failed)?;
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let peer = Peer { host: host.clone(), address, name: format!("{} at {host}", self.store), scheme };
         let Some(tls) = &self.tls else { return Ok(Stream { socket: Box::pin(tcp), peer, is_http2: false }) };
         let connector = TlsConnector::from(tls.config().map_err(|error| StoreError::permanent(error.to_string()))?);
-        let name = ServerName::try_from(host.name.clone()).map_err(|error| failed(&error))?;
-        let socket = connector.connect(name, tcp).await.map_err(|error| failed(&error))?;
+        let name = ServerName::try_from(host.name.clone()).map_err(io::Error::other).map_err(failed)?;
+        let socket = connector.connect(name, tcp).await.map_err(failed)?;
         let is_http2 = socket.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok(Stream { socket: Box::pin(socket), peer, is_http2 })
     }
 
-    fn not_connected(&self, host: &Host, why: &dyn Display) -> StoreError {
-        let why = why.to_string();
-        let fix = match &why {
+    fn not_connected(&self, host: &Host, error: &io::Error) -> StoreError {
+        let why = error.to_string();
+        let fix = match error.kind() {
+            io::ErrorKind::UnexpectedEof => "; check whether this port has TLS",
             _ if why.contains("UnknownIssuer") => "; name the server's authority with `?cacert=`",
-            _ if why.contains("handshake eof") => "; check whether this port has TLS",
             _ => hint(&why),
         };
         let text = format!("{} at {host} could not be connected to ({why}){fix}", self.store);
-        if why.to_ascii_lowercase().contains("certificate") {
-            StoreError::permanent(text)
-        } else {
-            StoreError::transient(text)
-        }
+        if is_about_certificates(error) { StoreError::permanent(text) } else { StoreError::transient(text) }
     }
 }
 

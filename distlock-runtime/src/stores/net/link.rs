@@ -1,8 +1,8 @@
 //! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives it, so no caller can block it.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -18,6 +18,7 @@ use super::target::Target;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 use crate::{LockError, task};
 
 /// A shorter silence says nothing about a connection.
@@ -29,10 +30,10 @@ const DRAIN: Duration = Duration::from_secs(60);
 /// How often a retired connection looks whether it still has requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
-type Outcome<C> = reconnect::Outcome<Connection<C>, StoreError>;
+type Outcome<C> = reconnect::Outcome<Connection<C>>;
 
 pub(crate) struct Link<C> {
-    attempt: Mutex<Reconnect<Connection<C>, StoreError>>,
+    attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
 /// An attempt to connect, which callers wait for.
@@ -89,7 +90,7 @@ impl<C> Link<C> {
     }
 
     fn join(&self, begin: impl FnOnce(Attempt<C>)) -> watch::Receiver<Outcome<C>> {
-        let mut latest = self.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.attempt.lock();
         if let Some(attempt) = latest.current() {
             return attempt;
         }

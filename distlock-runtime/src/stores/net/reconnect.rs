@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::store::StoreError;
+
 /// `None` while the attempt is under way.
-pub(crate) type Outcome<C, E> = Option<Result<Arc<C>, E>>;
+pub(crate) type Outcome<C> = Option<Result<Arc<C>, StoreError>>;
 
 pub(crate) trait Usable {
     /// Whether new requests may use this connection.
@@ -13,9 +16,9 @@ pub(crate) trait Usable {
 }
 
 /// The latest attempt. It counts as under way for as long as its sender lives.
-pub(crate) struct Reconnect<C, E>(Option<watch::Receiver<Outcome<C, E>>>);
+pub(crate) struct Reconnect<C>(Option<watch::Receiver<Outcome<C>>>);
 
-impl<C: Usable, E: Clone> Reconnect<C, E> {
+impl<C: Usable> Reconnect<C> {
     pub(crate) fn new() -> Self {
         Reconnect(None)
     }
@@ -28,12 +31,12 @@ impl<C: Usable, E: Clone> Reconnect<C, E> {
         self.0.as_ref()?.borrow().as_ref()?.as_ref().ok().filter(|connection| connection.is_usable()).cloned()
     }
 
-    pub(crate) fn failure(&self) -> Option<E> {
+    pub(crate) fn failure(&self) -> Option<StoreError> {
         self.0.as_ref()?.borrow().as_ref()?.as_ref().err().cloned()
     }
 
     /// Returns the attempt if it is under way, or has opened a connection that works.
-    pub(crate) fn current(&self) -> Option<watch::Receiver<Outcome<C, E>>> {
+    pub(crate) fn current(&self) -> Option<watch::Receiver<Outcome<C>>> {
         self.0.clone().filter(|attempt| match &*attempt.borrow() {
             None => attempt.has_changed().is_ok(),
             Some(outcome) => outcome.as_ref().is_ok_and(|connection| connection.is_usable()),
@@ -41,9 +44,14 @@ impl<C: Usable, E: Clone> Reconnect<C, E> {
     }
 
     /// Begins another attempt, which the caller makes.
-    pub(crate) fn begin(&mut self) -> watch::Sender<Outcome<C, E>> {
+    pub(crate) fn begin(&mut self) -> watch::Sender<Outcome<C>> {
         let (sender, attempt) = watch::channel(None);
         self.0 = Some(attempt);
         sender
     }
+}
+
+pub(crate) fn runtime() -> Result<Handle, StoreError> {
+    let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
+    Handle::try_current().map_err(none)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use super::Reply;
@@ -26,6 +27,8 @@ pub(crate) struct Target {
     pub(crate) store: &'static str,
     /// There is at least one.
     pub(crate) hosts: Vec<Host>,
+    /// The index of the host that the next attempt begins with, modulo their number.
+    pub(crate) next_host: AtomicUsize,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Duration,
     pub(crate) credentials: CredentialsProvider,
@@ -71,6 +74,7 @@ impl Target {
         }
         Ok(Target {
             store,
+            next_host: fastrand::usize(..hosts.len()).into(),
             hosts,
             tls: tls.map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols)).transpose()?,
             connect_timeout: config.connect_timeout(),

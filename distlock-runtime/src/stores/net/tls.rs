@@ -3,12 +3,13 @@
 #[cfg(feature = "tls")]
 mod config;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 #[cfg(feature = "tls")]
 pub(crate) use self::config::provider;
 use super::certificates::Certificates;
 use crate::LockError;
+use crate::sync::Mutex;
 
 /// Whom to trust. The first two are what `psql` does unless it's told otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,19 @@ struct State {
     config: Option<Arc<rustls::ClientConfig>>,
 }
 
+/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody replaces it.
+#[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
+    #[cfg(feature = "tls")]
+    match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => return true,
+        // The alerts from `no_certificate` to `certificate_unknown`, `unknown_ca`, `access_denied` and `certificate_required`.
+        Some(rustls::Error::AlertReceived(alert)) => return matches!(u8::from(*alert), 41..=46 | 48 | 49 | 116),
+        _ => {}
+    }
+    false
+}
+
 impl Tls {
     pub(crate) fn new(
         trust: Trust,
@@ -52,7 +66,7 @@ impl Tls {
 
     /// Reads the files again. While they can't be used, as when the key is rotated and its certificate isn't yet, the old ones stay.
     pub(crate) fn certificates(&self) -> Certificates {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         match state.certificates.read() {
             Ok(read) if read == state.certificates => state.is_outdated = false,
             Ok(certificates) => *state = State { certificates, ..State::default() },
@@ -68,7 +82,7 @@ impl Tls {
     #[cfg(feature = "tls")]
     pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
         self.certificates();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let Some(config) = &state.config {
             return Ok(config.clone());
         }

@@ -90,9 +90,10 @@ pub(crate) fn take_parameters<const N: usize>(
             continue;
         };
         // With a wrong separator or a stray character, the locks would be elsewhere.
-        let is_odd = |c: char| "?=@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c));
-        if value.contains(is_odd) || slot.replace(decoded(value)?).is_some() {
-            let fix = "give it once, write `&` between parameters, and percent-encode spaces, quotes and `?=@#` in it";
+        let is_odd = |c: char| "?@#".contains(c) || *name == "prefix" && (c.is_whitespace() || "\"'".contains(c));
+        let has_parameter = value.split_once([';', ',']).is_some_and(|(_, rest)| rest.contains('='));
+        if value.contains(is_odd) || has_parameter || slot.replace(decoded(value)?).is_some() {
+            let fix = "give it once, write `&` between parameters, and percent-encode spaces, quotes and `?@#;,` in it";
             return Err(invalid("url", format!("its `{name}` is ambiguous; {fix}")));
         }
     }

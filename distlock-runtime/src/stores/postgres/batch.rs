@@ -1,6 +1,6 @@
 //! The requests that wait for a connection together.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -11,6 +11,7 @@ use super::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
 use super::queries::Query;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 pub(super) const MOST_MEMBERS: usize = 128;
 
@@ -56,7 +57,7 @@ impl Batches {
         start: impl FnOnce(),
     ) -> oneshot::Receiver<Answer> {
         let (caller, answer) = oneshot::channel();
-        let (member, mut open) = (Member { parameters, timeout, caller }, self.open());
+        let (member, mut open) = (Member { parameters, timeout, caller }, self.open.lock());
         let latest = open.iter_mut().rfind(|batch| Arc::ptr_eq(&batch.query, query) && batch.size == size);
         if let Some(batch) = latest.filter(|batch| batch.members.len() < size) {
             batch.members.push(member);
@@ -70,16 +71,12 @@ impl Batches {
 
     /// Closes the oldest batch of a query, and leaves out the members that were cancelled.
     pub(super) fn close(&self, query: &Arc<Query>) -> Option<Batch> {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         let place = open.iter().position(|batch| Arc::ptr_eq(&batch.query, query))?;
         let mut batch = open.remove(place);
         drop(open);
         batch.members.retain(|member| !member.caller.is_closed());
         Some(batch).filter(|batch| !batch.members.is_empty())
-    }
-
-    fn open(&self) -> MutexGuard<'_, Vec<Batch>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -26,7 +26,12 @@ impl Target {
             user.map(|user| config.user(user));
             config.password(password);
         }
-        let attempts = first_of(self.hosts.iter().collect(), |host| self.connect_to(&config, host, wakeups));
+        let attempts = first_of(
+            self.hosts.iter().collect(),
+            self.connect_timeout,
+            |_| false,
+            |host| self.connect_to(&config, host, wakeups),
+        );
         let late = || {
             let (address, time) = (self.address(), self.connect_timeout);
             StoreError::transient(format!("{address} could not be connected to within {time:?}"))
@@ -47,7 +52,7 @@ impl Target {
             return self.log_in(stream, &config, host, wakeups).await;
         }
         let greet = |stream| self.log_in(stream, config, host, wakeups);
-        dial((host.address.as_str(), host.port), failed, greet).await.map_err(StoreError::of_all)
+        dial((host.address.as_str(), host.port), self.connect_timeout, failed, greet).await.map_err(StoreError::of_all)
     }
 
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(

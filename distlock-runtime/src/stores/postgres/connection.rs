@@ -1,7 +1,7 @@
 //! A connection to a server, or to a pooler before it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{join, join3};
@@ -19,6 +19,7 @@ use super::queries::{COUNT, Query};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 /// The least time for which the next request waits for the answer to the one before. After that, it takes another connection.
 const SETTLING: Duration = Duration::from_millis(300);
@@ -115,7 +116,7 @@ impl Connection {
     async fn terminate_abandoned(&self) {
         let is_here = |(address, _): &mut (String, Backend)| *address == self.address;
         let backends: Vec<_> =
-            locked(&self.health.abandoned).extract_if(.., is_here).map(|(_, backend)| backend).collect();
+            self.health.abandoned.lock().extract_if(.., is_here).map(|(_, backend)| backend).collect();
         if !backends.is_empty() {
             terminate(&self.client, &backends).await;
         }
@@ -136,13 +137,13 @@ impl Connection {
         if self.survived.swap(timeouts, Ordering::Relaxed) != timeouts {
             let (client, time) = (self.client.clone(), self.health.settling());
             let ping = async move { matches!(timeout(time, client.batch_execute("")).await, Ok(Ok(()))) };
-            *locked(&self.ping) = Some(tokio::spawn(ping));
+            *self.ping.lock() = Some(tokio::spawn(ping));
         }
     }
 
     /// Waits for the answer to a request that nobody waits for any more. Returns whether the connection can be used again.
     pub(super) async fn is_reusable(&self) -> bool {
-        let ping = locked(&self.ping).take();
+        let ping = self.ping.lock().take();
         if let Some(ping) = ping
             && !ping.await.unwrap_or(false)
         {
@@ -170,13 +171,13 @@ impl Connection {
                     join3(self.client.batch_execute(&begin), self.send(query, values), commit).await;
                 return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
-            if locked(&session.limits).replace(limits) == Some(limits) {
+            if session.limits.lock().replace(limits) == Some(limits) {
                 return self.send(query, values).await;
             }
             let set = limits.commands("SESSION", self.statement_timeout);
             let (is_set, rows) = join(self.client.batch_execute(&set), self.send(query, values)).await;
             if is_set.is_err() {
-                *locked(&session.limits) = None;
+                *session.limits.lock() = None;
             }
             rows
         };
@@ -244,7 +245,7 @@ impl Drop for Connection {
         self.driver.abort();
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
         let backend = self.session.as_ref().and_then(|session| session.backend).filter(|_| is_abandoned);
-        locked(&self.health.abandoned).extend(backend.map(|backend| (self.address.clone(), backend)));
+        self.health.abandoned.lock().extend(backend.map(|backend| (self.address.clone(), backend)));
     }
 }
 
@@ -263,8 +264,4 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<(), StoreError> {
              our user by `ALTER ROLE .. SET`"
         ))),
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
 //! The connections of one Tokio runtime.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -14,6 +14,7 @@ use super::renewal_queue::Renewals;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::stores::downloads::Downloads;
+use crate::sync::Mutex;
 
 /// After this time, an idle connection is closed, unless it is the pool's last.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,8 +83,8 @@ impl Pool {
     pub(super) async fn reuse(&self) -> Option<Arc<Open>> {
         loop {
             // A failover or a NAT silences all connections at once. To try one after the other would take longer than a lease.
-            self.idle().iter().for_each(|(open, _)| open.connection.ping_if_suspect());
-            let (open, _) = self.idle().pop()?;
+            self.idle.lock().iter().for_each(|(open, _)| open.connection.ping_if_suspect());
+            let (open, _) = self.idle.lock().pop()?;
             if open.connection.is_reusable().await {
                 return Some(open);
             }
@@ -91,7 +92,7 @@ impl Pool {
     }
 
     pub(super) fn shrink(&self) {
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         idle.retain(|(open, _)| !open.connection.is_closed());
         let old = idle.iter().take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).count();
         let spare = self.connections.get().saturating_sub(1);
@@ -113,11 +114,7 @@ impl Pool {
 
     /// Closes an idle connection, or else the next one that returns.
     pub(super) fn close_one(&self) {
-        self.owes_one.store(self.idle().pop().is_none(), Ordering::Relaxed);
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<(Arc<Open>, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.owes_one.store(self.idle.lock().pop().is_none(), Ordering::Relaxed);
     }
 }
 
@@ -132,7 +129,7 @@ impl Deref for Pooled {
 impl Drop for Pooled {
     fn drop(&mut self) {
         if !self.pool.owes_one.swap(false, Ordering::Relaxed) && !self.is_in_transaction {
-            self.pool.idle().push((self.open.clone(), Instant::now()));
+            self.pool.idle.lock().push((self.open.clone(), Instant::now()));
             self.pool.returned.notify_waiters();
         }
     }

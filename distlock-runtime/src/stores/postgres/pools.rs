@@ -3,10 +3,10 @@
 //! If the server refuses a connection, that pool stops growing for a while, and requests queue for its open connections. For a pool
 //! without any, and for a renewal that has waited, another pool gives one up.
 
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::runtime::{self, Handle};
+use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -19,7 +19,9 @@ use super::pool::{Open, Pool, Pooled};
 use super::queries::Query;
 use super::target::Target;
 use crate::store::StoreError;
+use crate::stores::net::reconnect;
 use crate::stores::wait::wakeups::Wakeups;
+use crate::sync::RwLock;
 use crate::task;
 
 /// For how long a pool doesn't grow after the server's limit was reached.
@@ -237,21 +239,20 @@ impl Pools {
     }
 
     fn largest_other(&self, than: &Arc<Pool>) -> Option<Arc<Pool>> {
-        let pools = self.by_runtime.read().unwrap_or_else(PoisonError::into_inner);
+        let pools = self.by_runtime.read();
         let others = pools.iter().filter_map(|known| known.pool.upgrade()).filter(|pool| !Arc::ptr_eq(pool, than));
         others.max_by_key(|pool| pool.connections.get())
     }
 
     pub(super) fn pool(&self) -> Result<Arc<Pool>, StoreError> {
-        let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
-        let runtime = Handle::try_current().map_err(none)?;
+        let runtime = reconnect::runtime()?;
         let known = |pools: &[OfRuntime]| {
             pools.iter().filter(|known| known.id == runtime.id()).find_map(|known| known.pool.upgrade())
         };
-        if let Some(pool) = known(&self.by_runtime.read().unwrap_or_else(PoisonError::into_inner)) {
+        if let Some(pool) = known(&self.by_runtime.read()) {
             return Ok(pool);
         }
-        let mut pools = self.by_runtime.write().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.by_runtime.write();
         // Another thread of the same runtime may have been faster.
         Ok(known(&pools).unwrap_or_else(|| {
             let size = if task::is_watchdog() { (self.size / 2).max(2) } else { self.size };

@@ -1,12 +1,12 @@
 //! The renewals of a pool that wait for a connection.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 
 use tokio::sync::oneshot;
 
 use crate::gauge::Gauge;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 /// The places of the renewed locks, counted from 1, and the negative places of the revoked ones.
 pub(super) type Places = Result<HashSet<i64>, StoreError>;

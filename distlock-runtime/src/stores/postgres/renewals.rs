@@ -1,7 +1,6 @@
 //! Renewals that wait for a connection share one statement. On a slow server, more would come due than the connections can serve.
 
 use std::collections::HashSet;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -22,8 +21,8 @@ impl Pools {
     pub(super) async fn renew_with_others(&self, query: &Query, renewal: Renewal, time: Duration) -> Places {
         let pool = self.pool()?;
         let (sender, mut answer) = oneshot::channel();
-        pool.renewals.waiting().retain(|(_, answer)| !answer.is_closed());
-        pool.renewals.waiting().push((renewal, sender));
+        pool.renewals.waiting.lock().retain(|(_, answer)| !answer.is_closed());
+        pool.renewals.waiting.lock().push((renewal, sender));
         let answered = match select(&mut answer, Box::pin(self.get(Purpose::Renewal))).await {
             Either::Left((answered, _)) => answered,
             Either::Right((connection, _)) => {
@@ -41,7 +40,7 @@ impl Pools {
 
 impl Renewals {
     async fn send_waiting(&self, connection: Pooled, query: &Query, time: Duration) {
-        let waiting = std::mem::take(&mut *self.waiting());
+        let waiting = std::mem::take(&mut *self.waiting.lock());
         let mut all = Renewal::default();
         let mut members = Vec::new();
         for (renewal, answer) in waiting.into_iter().filter(|(_, answer)| !answer.is_closed()) {
@@ -74,9 +73,5 @@ impl Renewals {
         let values: [&(dyn ToSql + Sync); 4] = [keys, tokens, ttls, has_shared_locks];
         let rows = connection.ask(query, &values, Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT }).await?;
         column(&rows).map(HashSet::from_iter)
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Vec<(Renewal, oneshot::Sender<Places>)>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -29,7 +29,7 @@ use crate::store::{
     Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged,
 };
 use crate::stores::notes::Notes;
-use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters::{Reply, Waiters};
 use crate::{FencingToken, task};
@@ -185,18 +185,18 @@ impl PostgresStore {
 }
 
 impl SendHeartbeats for PostgresStore {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
         let (keys, tokens): (Vec<_>, Vec<_>) = locks.iter().map(|lock| (lock.key, lock.token)).unzip();
         let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
-        let Some(first) = locks.first() else { return Ok(Obstacles::new()) };
-        let (keep, mut obstacles) = (millis(waiter_timeout(first) + extra), HashMap::new());
+        let Some(first) = locks.first() else { return Ok(Refusals::new()) };
+        let (keep, mut refusals) = (millis(waiter_timeout(first) + extra), HashMap::new());
         for row in self.query(&self.queries.heartbeat, &[&keys, &tokens, &idempotent, &keep], first.timeout).await? {
             let row = Answered(Some(&row));
             let remaining = Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
             let refusal = row.get::<String>("holder")?.map(|holder| Refusal::by(owner::split(holder).0, remaining));
-            obstacles.extend(row.get::<String>("token")?.zip(refusal));
+            refusals.extend(row.get::<String>("token")?.zip(refusal));
         }
-        Ok(tokens.iter().map(|token| obstacles.remove(*token)).collect())
+        Ok(tokens.iter().map(|token| refusals.remove(*token)).collect())
     }
 }
 

@@ -10,4 +10,4 @@ pub(super) mod client;
 pub(super) mod link;
 pub(super) mod login;
 pub(super) mod socket;
-mod stream;
+pub(super) mod stream;

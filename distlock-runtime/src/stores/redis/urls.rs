@@ -144,7 +144,10 @@ fn split_off_service<'a>(url: &mut Url<'a>, topology: &str) -> Result<&'a str, L
         return Err(invalid("url", format!("it has an `@` behind its hosts; {ENCODE}")));
     }
     if url.location.contains('#') && !url.query.is_empty() {
-        return Err(invalid("url", "the query (`?..`) has to stand in front of the name of the service (`#..`)"));
+        return Err(invalid(
+            "url",
+            format!("the query (`?..`) has to stand in front of the name of the service (`#..`); {ENCODE}"),
+        ));
     }
     let part = if url.query.is_empty() { &mut url.location } else { &mut url.query };
     let service;

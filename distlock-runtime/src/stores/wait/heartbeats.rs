@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -16,6 +16,7 @@ use super::wakeups::{Wakeup, Wakeups};
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{Lock, OnWaitEvent, Refusal, StoreError, WaitEvent};
+use crate::sync::Mutex;
 
 const BATCH: usize = 500;
 const TICK: Duration = Duration::from_millis(25);
@@ -30,7 +31,7 @@ const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
 /// For each waiter, who is still in its way. `None` if it has to ask.
-pub(crate) type Obstacles = Vec<Option<Refusal>>;
+pub(crate) type Refusals = Vec<Option<Refusal>>;
 
 pub(crate) trait SendHeartbeats: Sync {
     /// Only the keys of one node go into a batch.
@@ -39,7 +40,7 @@ pub(crate) trait SendHeartbeats: Sync {
     }
 
     /// Keeps the places of these waiters, for `extra` longer than their own requests do. It never adds a place.
-    fn send(&self, locks: &[Lock<'_>], extra: Duration) -> impl Future<Output = Result<Obstacles, StoreError>> + Send;
+    fn send(&self, locks: &[Lock<'_>], extra: Duration) -> impl Future<Output = Result<Refusals, StoreError>> + Send;
 }
 
 #[derive(Default)]
@@ -84,7 +85,7 @@ impl Heartbeats {
             pace,
             state: Mutex::new(State { polled: Time::now(), news: None }),
         });
-        self.due().push((Time::now().saturating_add(pause), Arc::downgrade(&idle)));
+        self.due.lock().push((Time::now().saturating_add(pause), Arc::downgrade(&idle)));
         self.added.notify_one();
         let mut woken = pin!(wakeup.woken());
         poll_fn(|cx| {
@@ -100,7 +101,7 @@ impl Heartbeats {
         let (mut rounds, mut busy, mut by_node) =
             (FuturesUnordered::new(), HashSet::new(), HashMap::<u64, Vec<_>>::new());
         loop {
-            if rounds.is_empty() && self.due().is_empty() {
+            if rounds.is_empty() && self.due.lock().is_empty() {
                 self.added.notified().await;
             }
             let tick = Instant::now() + TICK;
@@ -123,32 +124,28 @@ impl Heartbeats {
         let extra = (SPACING * u32::try_from(wakeups.len()).unwrap_or(u32::MAX)).min(LONGEST_INTERVAL);
         let mut works = true;
         for batch in due.chunks(BATCH) {
-            let obstacles = if works { send(store, batch, extra).await } else { None };
-            works = obstacles.is_some();
-            let mut obstacles = obstacles.into_iter().flatten();
+            let refusals = if works { send(store, batch, extra).await } else { None };
+            works = refusals.is_some();
+            let mut refusals = refusals.into_iter().flatten();
             for idle in batch {
-                self.reschedule(idle, obstacles.next().flatten(), extra, wakeups);
+                self.reschedule(idle, refusals.next().flatten(), extra, wakeups);
             }
         }
     }
 
     fn take_due(&self) -> Vec<Arc<Idle>> {
         let now = Time::now();
-        self.due().extract_if(.., |(at, _)| *at <= now).filter_map(|(_, idle)| idle.upgrade()).collect()
+        self.due.lock().extract_if(.., |(at, _)| *at <= now).filter_map(|(_, idle)| idle.upgrade()).collect()
     }
 
     fn reschedule(&self, idle: &Arc<Idle>, obstacle: Option<Refusal>, extra: Duration, wakeups: &Wakeups) {
         let (now, pace) = (Time::now(), idle.pace);
-        let stays = wakeups.len() > BATCH_THRESHOLD && now.saturating_since(idle.state().polled) < LONGEST_SILENCE;
+        let stays = wakeups.len() > BATCH_THRESHOLD && now.saturating_since(idle.state.lock().polled) < LONGEST_SILENCE;
         let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock().token) };
         let pause = pace.pause(wakeups.may_come(), now).max(extra.min(now.saturating_since(pace.moved) / 2));
         let pause = if refusal.remaining.is_zero() { pause } else { pace.before_expiry(pause, refusal.remaining) };
-        idle.state().news = Some((refusal, now));
-        self.due().push((now.saturating_add(pause), Arc::downgrade(idle)));
-    }
-
-    fn due(&self) -> MutexGuard<'_, Vec<(Time, Weak<Idle>)>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+        idle.state.lock().news = Some((refusal, now));
+        self.due.lock().push((now.saturating_add(pause), Arc::downgrade(idle)));
     }
 }
 
@@ -162,11 +159,11 @@ impl Drop for WakeAllOnDrop<'_> {
 }
 
 /// Tries twice, because a stall of this process fails the request in flight.
-async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration) -> Option<Obstacles> {
+async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration) -> Option<Refusals> {
     let timeout = batch.iter().map(|idle| idle.lock.timeout).max()?;
     let locks: Vec<_> = batch.iter().map(|idle| Lock { timeout, ..idle.lock() }).collect();
     match store.send(&locks, extra).await {
-        Ok(obstacles) => Some(obstacles),
+        Ok(refusals) => Some(refusals),
         Err(_) => store.send(&locks, extra).await.ok(),
     }
 }
@@ -179,11 +176,7 @@ impl Idle {
 
     fn take_news(&self) -> Option<Refusal> {
         let now = Time::now();
-        let (refusal, at) = std::mem::replace(&mut *self.state(), State { polled: now, news: None }).news?;
+        let (refusal, at) = std::mem::replace(&mut *self.state.lock(), State { polled: now, news: None }).news?;
         Some(Refusal { remaining: refusal.remaining.saturating_sub(now.saturating_since(at)), ..refusal })
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

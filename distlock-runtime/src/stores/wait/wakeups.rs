@@ -3,8 +3,8 @@
 //! A caller that misses a message finds out when it asks again.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -12,6 +12,7 @@ use tracing::{debug, warn};
 
 use super::pace::BATCH_THRESHOLD;
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 /// The pause after a subscription has failed.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -36,7 +37,7 @@ impl Wakeups {
     /// Registers a caller, until the result is dropped.
     pub(crate) fn register(&self, token: &str) -> Wakeup<'_> {
         let notify = Arc::new(Notify::new());
-        self.by_token().insert(token.to_owned(), notify.clone());
+        self.by_token.lock().insert(token.to_owned(), notify.clone());
         Wakeup { wakeups: self, token: token.to_owned(), notify }
     }
 
@@ -75,7 +76,7 @@ impl Wakeups {
 
     /// How many callers wait.
     pub(crate) fn len(&self) -> usize {
-        self.by_token().len()
+        self.by_token.lock().len()
     }
 
     /// A subscription begins. Callers may have missed a message before it. If they are many, their next heartbeat finds that out.
@@ -85,18 +86,14 @@ impl Wakeups {
     }
 
     pub(crate) fn wake_up_to(&self, count: usize) {
-        self.by_token().values().take(count).for_each(|notify| notify.notify_one());
+        self.by_token.lock().values().take(count).for_each(|notify| notify.notify_one());
     }
 
     /// Wakes the caller that a lock was handed over to.
     pub(crate) fn wake(&self, token: &str) {
-        if let Some(notify) = self.by_token().get(token) {
+        if let Some(notify) = self.by_token.lock().get(token) {
             notify.notify_one();
         }
-    }
-
-    fn by_token(&self) -> MutexGuard<'_, HashMap<String, Arc<Notify>>> {
-        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -116,7 +113,7 @@ impl Wakeup<'_> {
 
 impl Drop for Wakeup<'_> {
     fn drop(&mut self) {
-        let mut by_token = self.wakeups.by_token();
+        let mut by_token = self.wakeups.by_token.lock();
         // The next caller of this process may have taken over the token, and wait already.
         if by_token.get(&self.token).is_some_and(|notify| Arc::ptr_eq(notify, &self.notify)) {
             by_token.remove(&self.token);

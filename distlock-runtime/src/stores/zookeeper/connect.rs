@@ -4,11 +4,11 @@
 //! has a thread and a runtime, which end with it and take the crate's task along.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join_all, select};
+use futures_util::future::select;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::warn;
@@ -24,6 +24,7 @@ use crate::stores::net::dial::{handshake, resolve};
 use crate::stores::net::link::{Attempt, Connection};
 use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
+use crate::sync::Mutex;
 
 pub(super) struct Ensemble {
     pub(super) target: Target,
@@ -34,13 +35,11 @@ pub(super) struct Ensemble {
     /// The session to resume, and when it last had a connection.
     session: Mutex<Option<(SessionInfo, Time)>>,
     session_id: AtomicI64,
-    next_host: AtomicUsize,
 }
 
 impl Ensemble {
     pub(super) fn new(target: Target, layout: Layout, session_timeout: Duration, uses_sasl: bool) -> Ensemble {
-        let (next_host, (session, session_id)) = (fastrand::usize(..1_000).into(), Default::default());
-        Ensemble { target, layout, session_timeout, uses_sasl, session, session_id, next_host }
+        Ensemble { target, layout, session_timeout, uses_sasl, session: Mutex::default(), session_id: 0.into() }
     }
 
     /// 0 without a session.
@@ -64,14 +63,15 @@ impl Ensemble {
         let retired = pin!(connection.retired());
         let heartbeats = pin!(Session::send_heartbeats(&connection, self.target.connect_timeout));
         attempt.serve(connection.clone(), select(select(disconnected, retired), heartbeats)).await;
-        self.session().iter_mut().for_each(|(_, connected)| *connected = Time::now());
+        self.session.lock().iter_mut().for_each(|(_, connected)| *connected = Time::now());
     }
 
     /// Tries one server after the other. Two connections at once would take the session from each other.
     async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
         if self
-            .session()
+            .session
+            .lock()
             .as_ref()
             .is_some_and(|(_, connected)| Time::now().saturating_since(*connected) > 2 * self.session_timeout)
         {
@@ -79,47 +79,45 @@ impl Ensemble {
         }
         let (login, time) = (self.target.login().await?, self.target.connect_timeout);
         let connector = self.connector(login.as_ref())?;
-        let servers = self.servers().await;
+        let hosts = &self.target.hosts;
         let mut errors = Vec::new();
-        for _ in &servers {
-            let Some((label, host)) = servers.get(self.next_host.fetch_add(1, Ordering::Relaxed) % servers.len())
-            else {
-                break;
-            };
-            let (name, sent) = (format!("ZooKeeper at {label}"), Time::now());
+        for _ in hosts {
+            let turn = self.target.next_host.fetch_add(1, Ordering::Relaxed);
+            let Some(host) = hosts.get(turn % hosts.len()) else { break };
+            let name = format!("ZooKeeper at {host}");
             let late = || StoreError::transient(format!("{name} could not be connected to within {time:?}"));
-            match handshake(time, self.connect_to(host, &name, connector.clone())).await.unwrap_or_else(|| Err(late()))
-            {
-                // From here on the crate has a task, which ends only with this thread. So no other server is tried.
-                Ok(client) => {
-                    let opened = handshake(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
-                    let session = opened.ok_or_else(late)?.map_err(|error| explain(error, &name))?;
-                    return Ok(Connection::new(session, name));
+            for address in self.addresses(host, turn / hosts.len()).await {
+                let sent = Time::now();
+                match handshake(time, self.connect_to(&address, &name, connector.clone())).await.ok_or_else(late) {
+                    // From here on the crate has a task, which ends only with this thread. So no other server is tried.
+                    Ok(Ok(client)) => {
+                        let opened = handshake(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
+                        let session = opened.ok_or_else(late)?.map_err(|error| explain(error, &name))?;
+                        return Ok(Connection::new(session, name));
+                    }
+                    Ok(Err(error)) if !error.is_transient() => return Err(error),
+                    Ok(Err(error)) | Err(error) => errors.push(error),
                 }
-                Err(error) if error.is_transient() => errors.push(error),
-                Err(error) => return Err(error),
             }
         }
         Err(self.target.unreachable(errors))
     }
 
-    /// Each host of the URL with each of its addresses. With TLS, the crate needs the name, and chooses an address by itself.
-    async fn servers(&self) -> Vec<(&Host, Host)> {
-        let resolved = self.target.hosts.iter().map(|host| async move {
-            let addresses = timeout(self.target.connect_timeout, resolve((host.name.as_str(), host.port)));
-            match addresses.await {
-                Ok(Ok(addresses)) if self.target.tls.is_none() => {
-                    addresses.iter().map(|address| (host, Host { name: address.ip().to_string(), ..*host })).collect()
-                }
-                _ => vec![(host, host.clone())],
-            }
-        });
-        join_all(resolved.collect::<Vec<_>>()).await.concat()
+    /// Each `round` begins with another address. With TLS, the crate needs the name, and chooses an address by itself.
+    async fn addresses(&self, host: &Host, round: usize) -> Vec<Host> {
+        if self.target.tls.is_none()
+            && let Ok(Ok(mut found)) = timeout(self.target.connect_timeout, resolve((&*host.name, host.port))).await
+        {
+            let first = round % found.len();
+            found.rotate_left(first);
+            return found.iter().map(|address| Host { name: address.ip().to_string(), ..*host }).collect();
+        }
+        vec![host.clone()]
     }
 
     async fn connect_to(&self, host: &Host, name: &str, connector: Connector) -> Reply<Client> {
         let address = format!("{}://{host}", if self.target.tls.is_some() { "tcp+tls" } else { "tcp" });
-        let resumed = self.session().as_ref().map(|(session, _)| session.clone());
+        let resumed = self.session.lock().as_ref().map(|(session, _)| session.clone());
         let mut connected =
             resumed.into_iter().fold(connector.clone(), Connector::with_session).connect(&address).await;
         if matches!(connected, Err(Error::SessionExpired)) {
@@ -158,12 +156,8 @@ impl Ensemble {
         if let Some(granted) = new.map(Client::session_timeout).filter(|granted| *granted < asked) {
             warn!(target: "distlock", ?asked, ?granted, "ZooKeeper grants a shorter session, which limits `ttl`; raise its `maxSessionTimeout`, or lower `?session_timeout=`");
         }
-        *self.session() = client.map(|client| (client.session().clone(), Time::now()));
+        *self.session.lock() = client.map(|client| (client.session().clone(), Time::now()));
         self.session_id.store(client.map_or(0, |client| client.session_id().0), Ordering::Release);
-    }
-
-    fn session(&self) -> MutexGuard<'_, Option<(SessionInfo, Time)>> {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,6 +1,5 @@
 //! A session on one connection.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join;
@@ -16,6 +15,7 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::net::link::Connection;
+use crate::sync::Mutex;
 
 const MOST_HEARTBEATS: usize = 8;
 
@@ -97,7 +97,7 @@ impl Session {
             let sent = Time::now();
             // After a timeout, a busy connection stays open, and a silent one is retired.
             let Ok(answer) = connection.within(time, session.client.sync("/")).await else { return Ok(()) };
-            answer.map(|()| session.liveness.lock().unwrap_or_else(PoisonError::into_inner).answered(sent, Time::now()))
+            answer.map(|()| session.liveness.lock().answered(sent, Time::now()))
         };
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
         drop(beats.try_for_each_concurrent(MOST_HEARTBEATS, heartbeat).await);
@@ -116,16 +116,16 @@ impl Session {
 
     /// Whether the session outlasts a lease that has begun at `sent`.
     pub(super) fn outlasts(&self, sent: Time, ttl: Duration) -> bool {
-        self.liveness.lock().unwrap_or_else(PoisonError::into_inner).until() >= sent.saturating_add(ttl)
+        self.liveness.lock().until() >= sent.saturating_add(ttl)
     }
 
     pub(super) fn wrote(&self, stat: &Stat) {
-        *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = (stat.mtime, Time::now());
+        *self.clock.lock() = (stat.mtime, Time::now());
     }
 
     /// How long ago a znode was written, by the leader's clock.
     pub(super) fn age(&self, stat: &Stat) -> Duration {
-        let (then, answered) = *self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (then, answered) = *self.clock.lock();
         let since = i64::try_from(Time::now().saturating_since(answered).as_millis()).unwrap_or_default();
         Duration::from_millis((then + since - stat.mtime).try_into().unwrap_or_default())
     }

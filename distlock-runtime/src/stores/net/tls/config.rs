@@ -75,7 +75,7 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
 fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
     match CertificateDer::pem_slice_iter(&pem.text).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => {
-            Err(pem.wrong("there is no certificate in PEM form in it; decode it if it is in base64"))
+            Err(pem.wrong("there is no certificate in PEM form in it; decode it if it is in base64, DER or UTF-16"))
         }
         Ok(found) => Ok(found),
         Err(_) => Err(pem.wrong("it is damaged: not all of it is in PEM form")),

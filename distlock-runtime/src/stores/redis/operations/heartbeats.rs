@@ -11,18 +11,18 @@ use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
 use crate::stores::redis::protocol::scripts::{Eval, HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
 use crate::stores::redis::transport::connection::{Connection, timeout_of};
-use crate::stores::wait::heartbeats::Obstacles;
+use crate::stores::wait::heartbeats::Refusals;
 
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
-    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+    pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
         let command = |eval: Eval<'_>, locks: &[Lock<'_>]| {
             heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra)
         };
         if !self.has_slots.load(Ordering::Relaxed) {
             match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
                 Err(error) if !error.is_transient() => self.has_slots.store(is_cross_slot(&error), Ordering::Relaxed),
-                answer => return Ok(self.obstacles(&answer?)),
+                answer => return Ok(self.refusals(&answer?)),
             }
         }
         let mut commands: Vec<_> = locks.iter().map(|lock| command(HEARTBEAT.by_hash(), from_ref(lock))).collect();
@@ -32,10 +32,10 @@ impl Connection {
             *first = command(HEARTBEAT.by_text(), from_ref(lock));
             answers = self.send_all(&commands, timeout_of(locks)).await.map_err(|error| self.explain(error))?;
         }
-        Ok(answers.into_iter().map(|answer| self.obstacles(&answer.ok()?).pop()?).collect())
+        Ok(answers.into_iter().map(|answer| self.refusals(&answer.ok()?).pop()?).collect())
     }
 
-    fn obstacles(&self, answer: &Value) -> Obstacles {
+    fn refusals(&self, answer: &Value) -> Refusals {
         let obstacle = |pair: &[Value]| {
             let [holder, Value::Int(remaining)] = pair else { return None };
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);

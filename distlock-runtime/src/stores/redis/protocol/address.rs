@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, RedisResult};
+use redis::{Client, ConnectionAddr, ConnectionInfo, RedisResult, Value};
 
 /// The address of a server, as other servers write it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -36,6 +36,15 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Address { host, port } = self;
         if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+/// Reads a host, a port or a role in what a server says about others.
+pub(crate) fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+        Value::SimpleString(text) => Some(text.clone()),
+        _ => None,
     }
 }
 

@@ -9,7 +9,8 @@ use redis::{Client, ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use super::scripts::Source;
 use crate::store::StoreError;
-use crate::stores::net::certificates;
+use crate::stores::net::dial::DialError;
+use crate::stores::net::{certificates, tls};
 
 /// Explains the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
@@ -84,31 +85,16 @@ pub(crate) fn explain_connect(error: RedisError, address: &str) -> StoreError {
     explain(error, address).nothing_done()
 }
 
-/// Why there is no connection.
-#[derive(Clone)]
-pub(crate) enum Unreachable {
-    Failed(RedisError),
-    TimedOut(Duration),
-    /// Sentinels led to no primary, or the callback to no login.
-    NotFound {
-        text: String,
-        permanent: bool,
-    },
+impl DialError for RedisError {
+    fn is_permanent(&self) -> bool {
+        !explain(self.clone(), "").is_transient()
+    }
 }
 
-impl Unreachable {
-    pub(crate) fn explain(self, address: &str) -> StoreError {
-        match self {
-            Unreachable::Failed(error) => explain_connect(error, address),
-            Unreachable::TimedOut(time) => {
-                // Redis takes a handshake for the beginning of a command, and waits for the rest.
-                let hint = if address.ends_with("(TLS)") { "; it is down, or this port has no TLS" } else { "" };
-                StoreError::transient(format!("{address} could not be connected to within {time:?}{hint}"))
-            }
-            Unreachable::NotFound { text, permanent: true } => StoreError::permanent(text),
-            Unreachable::NotFound { text, permanent: false } => StoreError::transient(text),
-        }
-    }
+pub(crate) fn not_connected_within(time: Duration, address: &str) -> StoreError {
+    // Redis takes a handshake for the beginning of a command, and waits for the rest.
+    let hint = if address.ends_with("(TLS)") { "; it is down, or this port has no TLS" } else { "" };
+    StoreError::transient(format!("{address} could not be connected to within {time:?}{hint}"))
 }
 
 /// Whether the connection can't be used again: it is broken, or its answers may no longer match the commands.
@@ -163,7 +149,7 @@ fn describe(error: &RedisError, address: &str) -> String {
         return format!("{address} wants a password, as in `redis://user:password@host` (NOAUTH)");
     }
     if is_about_certificates(error) {
-        let fix = "see `root_certificates` and `client_certificate` of the builder";
+        let fix = "check the URL's `cacert`, `cert` and `key`, or `root_certificates` and `client_certificate` of the builder";
         return format!(
             "{address} can't be trusted, or does not trust us: {error}{}; {fix}",
             certificates::hint(&error.to_string())
@@ -206,33 +192,8 @@ pub(crate) fn is_non_local(error: &RedisError) -> bool {
     mentions(error, "access a non local key")
 }
 
-/// Whether TLS failed because of a certificate, ours or the server's. That stays until somebody replaces it.
-#[cfg(feature = "tls")]
 fn is_about_certificates(error: &RedisError) -> bool {
-    use rustls::AlertDescription as Alert;
-
-    let cause = io_error(error).and_then(io::Error::get_ref);
-    match cause.and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => true,
-        Some(rustls::Error::AlertReceived(alert)) => matches!(
-            alert,
-            Alert::AccessDenied
-                | Alert::BadCertificate
-                | Alert::CertificateExpired
-                | Alert::CertificateRequired
-                | Alert::CertificateRevoked
-                | Alert::CertificateUnknown
-                | Alert::NoCertificate
-                | Alert::UnknownCA
-                | Alert::UnsupportedCertificate
-        ),
-        _ => false,
-    }
-}
-
-#[cfg(not(feature = "tls"))]
-fn is_about_certificates(_: &RedisError) -> bool {
-    false
+    io_error(error).is_some_and(tls::is_about_certificates)
 }
 
 /// Adds a likely reason to the error if the server closed a connection at once. The server says why, but the `redis` crate may see the end of

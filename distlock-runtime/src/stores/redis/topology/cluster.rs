@@ -9,7 +9,7 @@ mod view;
 
 use std::fmt;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -29,9 +29,10 @@ use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Pages, Released, Re
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
-use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::waiters::Reply;
 use crate::stores::wait::wakeups::Wakeups;
+use crate::sync::Mutex;
 
 /// A cluster.
 pub(crate) struct Cluster {
@@ -68,13 +69,13 @@ impl Cluster {
                             self.topology.hurry();
                         }
                         if outcome.as_ref().err().and_then(Redirect::of).is_some() {
-                            redirected.lock().unwrap_or_else(PoisonError::into_inner).push(index);
+                            redirected.lock().push(index);
                         } else {
                             answer(part.place(index), outcome);
                         }
                     };
                     all(&node, &part.locks, &heard).await;
-                    alone.extend(redirected.into_inner().unwrap_or_else(PoisonError::into_inner));
+                    alone.extend(redirected.into_inner());
                 }
                 None => alone.extend(0..part.locks.len()),
             }
@@ -135,7 +136,7 @@ impl SendHeartbeats for Cluster {
     }
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
         self.redirects(locks, self.topology.connect_timeout()).await?.node().send(locks, extra).await
     }
 }

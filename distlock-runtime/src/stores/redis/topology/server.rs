@@ -26,7 +26,7 @@ use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
 use crate::stores::redis::transport::pool::Pool;
-use crate::stores::wait::heartbeats::{Obstacles, SendHeartbeats};
+use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::waiters::Reply;
 use crate::stores::wait::wakeups::Wakeups;
 
@@ -56,7 +56,7 @@ impl Server {
             .then(|| Arc::new(Replicas::new(setup.replica_acks, Pool::new(connector.without_checks()))));
         Server {
             pool: Arc::new(Pool::new(connector)),
-            connect_timeout: setup.connect_timeout,
+            connect_timeout: setup.dialer.timeout,
             checks: setup.checks.clone(),
             is_checked: AtomicBool::new(false),
             tried_to_publish: AtomicBool::new(false),
@@ -243,7 +243,7 @@ fn renewed(answer: i64) -> Result<Renewed, StoreError> {
 }
 
 impl SendHeartbeats for Server {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Obstacles, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
         self.connection(timeout_of(locks)).await?.heartbeats(locks, extra).await
     }
 }

@@ -114,14 +114,11 @@ impl<S: Servers> RedisStore<S> {
             [_] => self.ask(locks, ask).await?,
             _ => Box::pin(self.acquire_several(locks, ask)).await?,
         };
-        Ok(match reply {
-            Reply::Granted(grant) => Acquired::Granted(grant),
-            Reply::Done(result) => Acquired::Done(result),
-            Reply::Refused { refusal, .. } => {
-                let unsettled = refusal.unsettled || self.in_doubt.has(locks);
-                Acquired::Refused(Refusal { unsettled, ..refusal })
-            }
-        })
+        let mut acquired = Acquired::from(reply);
+        if let Acquired::Refused(refusal) = &mut acquired {
+            refusal.unsettled = refusal.unsettled || self.in_doubt.has(locks);
+        }
+        Ok(acquired)
     }
 
     /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once more over a new one.

@@ -1,12 +1,13 @@
 //! The callers that wait for replicas over one connection. They ask together: a server answers the `WAIT`s of a connection one after the
 //! other, each after a round trip to the replicas. If each caller sent its own, many callers would run out of time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::StoreError;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
+use crate::sync::Mutex;
 
 /// The callers whose locks are to be confirmed over one connection.
 #[derive(Default)]
@@ -37,19 +38,19 @@ pub(crate) struct Place<'a> {
 impl AckBatch {
     pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Place<'_> {
         let asker = Arc::new(Asker { renewals, answer: Mutex::default() });
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(asker.clone());
+        self.waiting.lock().push(asker.clone());
         Place { batch: self, asker }
     }
 
     /// All callers in the batch.
     pub(crate) fn askers(&self) -> Vec<Arc<Asker>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.waiting.lock().clone()
     }
 }
 
 impl Asker {
     pub(crate) fn settle(&self, answer: Confirmed) {
-        *self.answer.lock().unwrap_or_else(PoisonError::into_inner) = Some(answer);
+        *self.answer.lock() = Some(answer);
     }
 }
 
@@ -61,13 +62,13 @@ impl Place<'_> {
 
     /// The answer, if another caller has asked.
     pub(crate) fn answer(&self) -> Option<Confirmed> {
-        self.asker.answer.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.asker.answer.lock().take()
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.batch.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.batch.waiting.lock();
         waiting.retain(|other| !Arc::ptr_eq(other, &self.asker));
     }
 }

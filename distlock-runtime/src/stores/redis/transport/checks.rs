@@ -1,7 +1,7 @@
 //! Checks of a server's settings. What they find is a warning in the log, and never keeps anybody from a lock.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
@@ -11,6 +11,7 @@ use super::connection::Connection;
 use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
+use crate::sync::Mutex;
 
 /// The oldest version on which locks work.
 const OLDEST: (u32, u32) = (6, 0);
@@ -60,9 +61,7 @@ impl Checks {
     }
 
     fn warn(&self, check: ServerCheck, finding: &str, address: &str) {
-        if !self.skipped.contains(&check)
-            && self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(finding.to_owned())
-        {
+        if !self.skipped.contains(&check) && self.logged.lock().insert(finding.to_owned()) {
             warn!(target: "distlock", address, ?check, "{finding}");
         }
     }

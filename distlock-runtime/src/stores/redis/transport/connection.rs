@@ -27,6 +27,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const DEMOTION_PATIENCE: Duration = Duration::from_millis(500);
 
 /// One server. All connections to it share this.
+#[derive(Clone)]
 pub(crate) struct Endpoint {
     /// Where the server is, without user and password.
     pub(crate) address: String,

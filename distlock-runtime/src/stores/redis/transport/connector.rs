@@ -17,11 +17,10 @@ use super::client::with_login;
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
-use super::stream::{Stream, connect};
+use super::stream::{Dialer, Stream, connect};
 use crate::store::{Finding, StoreError};
 use crate::stores::net::dial::handshake;
-use crate::stores::net::tls::Tls;
-use crate::stores::redis::protocol::errors::{Unreachable, explain_with};
+use crate::stores::redis::protocol::errors::{explain_connect, explain_with, not_connected_within};
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
@@ -41,9 +40,7 @@ pub(crate) enum Target {
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub(crate) prefix: String,
-    pub(crate) connect_timeout: Duration,
-    /// `None` for a client of the application, which doesn't tell its certificates.
-    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) dialer: Dialer,
     pub(crate) credentials: CredentialsProvider,
     pub(crate) has_batches: bool,
     /// How many replicas must confirm a lock.
@@ -58,14 +55,12 @@ pub(crate) struct Setup {
 pub(crate) struct Connector {
     target: Target,
     endpoint: Arc<Endpoint>,
-    connect_timeout: Duration,
-    tls: Option<Arc<Tls>>,
-    credentials: CredentialsProvider,
+    setup: Setup,
     /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     checks: Option<Arc<Checks>>,
 }
 
-pub(crate) type Outcome = Result<Arc<Connection>, Unreachable>;
+pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
 
 impl Connector {
     pub(crate) fn new(target: Target, setup: &Setup) -> Connector {
@@ -77,14 +72,7 @@ impl Connector {
         let in_cluster = matches!(target, Target::Node(_));
         let endpoint =
             Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster, has_batches: setup.has_batches });
-        Connector {
-            target,
-            endpoint,
-            connect_timeout: setup.connect_timeout,
-            tls: setup.tls.clone(),
-            credentials: setup.credentials.clone(),
-            checks: Some(setup.checks.clone()),
-        }
+        Connector { target, endpoint, setup: setup.clone(), checks: Some(setup.checks.clone()) }
     }
 
     /// The same, for further connections to a server that is checked already.
@@ -93,7 +81,7 @@ impl Connector {
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
-        self.connect_timeout
+        self.setup.dialer.timeout
     }
 
     pub(crate) fn endpoint(&self) -> &Endpoint {
@@ -117,9 +105,9 @@ impl Connector {
 
     /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
     pub(crate) async fn watch(self) {
-        match self.target {
+        match self.target.clone() {
             Target::Server(_) | Target::Node(_) => pending().await,
-            Target::Service(service) => service.watch(self.credentials, self.connect_timeout).await,
+            Target::Service(service) => service.watch(self.setup.credentials.clone(), self.connect_timeout()).await,
         }
     }
 
@@ -131,19 +119,19 @@ impl Connector {
         if again {
             tokio::time::sleep(self.pause()).await;
         }
-        let last_try = Instant::now() + self.connect_timeout;
-        let login = self.login().await?;
+        let last_try = Instant::now() + self.connect_timeout();
+        let login = self.setup.credentials.fetch(self.connect_timeout()).await?;
         let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
             // A long connect timeout must not put the second try off until a lease has ended.
-            stagger = (2 * stagger).min(self.connect_timeout / 8);
+            stagger = (2 * stagger).min(self.connect_timeout() / 8);
             if tries.is_empty() || Instant::now() < last_try {
                 let (connector, login) = (self.clone(), login.clone());
                 tries.spawn(async move { connector.open(login.as_ref()).await });
             }
             let Ok(ended) = timeout(stagger, tries.join_next()).await else { continue };
-            let connection = ended.and_then(Result::ok).ok_or(Unreachable::TimedOut(self.connect_timeout))??;
+            let connection = ended.and_then(Result::ok).ok_or_else(|| self.timed_out())??;
             if again {
                 self.check(&connection);
             }
@@ -154,7 +142,7 @@ impl Connector {
     /// Checks the server in the background, because callers wait for the connection.
     fn check(&self, connection: &Arc<Connection>) {
         if let Some(checks) = self.checks.clone() {
-            let (connection, timeout) = (connection.clone(), self.connect_timeout);
+            let (connection, timeout) = (connection.clone(), self.connect_timeout());
             tokio::spawn(async move { checks.check(&connection, timeout).await });
         }
     }
@@ -166,14 +154,14 @@ impl Connector {
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         let (client, endpoint) = match self.client().await {
             Ok(found) => found,
-            Err(unreachable) => return unreachable.explain(&self.endpoint.address),
+            Err(error) => return error,
         };
-        let opened = connect(&client, self.tls.as_deref(), |stream| subscribe(stream, &client, &endpoint));
-        let opened = handshake(self.connect_timeout, opened);
+        let opened = connect(&client, &self.setup.dialer, |stream| subscribe(stream, &client, &endpoint));
+        let opened = handshake(self.connect_timeout(), opened);
         let mut subscription = match opened.await {
             Some(Ok(subscription)) => subscription,
             Some(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
-            None => return Unreachable::TimedOut(self.connect_timeout).explain(&endpoint.address),
+            None => return not_connected_within(self.connect_timeout(), &endpoint.address),
         };
         wakeups.subscribed();
         let (mut messages, mut moved) = (pin!(subscription.on_message()), pin!(moved(&endpoint)));
@@ -191,50 +179,44 @@ impl Connector {
     }
 
     /// A client of the server, for a subscription.
-    async fn client(&self) -> Result<(Client, Arc<Endpoint>), Unreachable> {
-        let login = self.login().await?;
+    async fn client(&self) -> Result<(Client, Arc<Endpoint>), StoreError> {
+        let login = self.setup.credentials.fetch(self.connect_timeout()).await?;
         let (client, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => (Client::clone(client), self.endpoint.clone()),
             Target::Service(service) => {
-                let primary = service.find(self.connect_timeout, login.as_ref()).await?.primary;
-                (primary.client().map_err(Unreachable::Failed)?, self.endpoint_of(primary))
+                let primary = service.find(self.connect_timeout(), login.as_ref()).await?.primary;
+                (primary.client().map_err(|error| self.failed(error))?, self.endpoint_of(primary))
             }
         };
-        Ok((with_login(&client, login.as_ref()).map_err(Unreachable::Failed)?, endpoint))
+        Ok((with_login(&client, login.as_ref()).map_err(|error| self.failed(error))?, endpoint))
     }
 
-    async fn login(&self) -> Result<Option<Credentials>, Unreachable> {
-        let failed = |error: StoreError| Unreachable::NotFound { text: error.to_string(), permanent: false };
-        self.credentials.fetch(self.connect_timeout).await.map_err(failed)
+    fn failed(&self, error: RedisError) -> StoreError {
+        explain_connect(error, &self.endpoint.address)
+    }
+
+    fn timed_out(&self) -> StoreError {
+        not_connected_within(self.connect_timeout(), &self.endpoint.address)
     }
 
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
-        let Endpoint { prefix, identity, has_batches, .. } = &*self.endpoint;
-        let (prefix, identity, address) = (prefix.clone(), identity.clone(), primary.describe());
-        Arc::new(Endpoint {
-            address,
-            prefix,
-            identity,
-            primary: Some(primary),
-            in_cluster: false,
-            has_batches: *has_batches,
-        })
+        Arc::new(Endpoint { address: primary.describe(), primary: Some(primary), ..Endpoint::clone(&self.endpoint) })
     }
 
     /// From 20 to 50 ms, but only a small part of a short connect timeout.
     fn pause(&self) -> Duration {
-        Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout / 8)
+        Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout() / 8)
     }
 
     async fn open(&self, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
             Target::Server(client) | Target::Node(client) => {
-                let link = handshake(self.connect_timeout, open(client, self.tls.as_deref(), login)).await;
-                let link = link.ok_or(Unreachable::TimedOut(self.connect_timeout))?;
-                (link.map_err(Unreachable::Failed)?, self.endpoint.clone())
+                let link = handshake(self.connect_timeout(), open(client, &self.setup.dialer, login)).await;
+                let link = link.ok_or_else(|| self.timed_out())?;
+                (link.map_err(|error| self.failed(error))?, self.endpoint.clone())
             }
             Target::Service(service) => {
-                let found = service.find(self.connect_timeout, login).await?;
+                let found = service.find(self.connect_timeout(), login).await?;
                 (found.link, self.endpoint_of(found.primary))
             }
         };

@@ -10,9 +10,8 @@ use redis::{AsyncConnectionConfig, Client, PushInfo, PushKind, RedisError, Value
 use super::client::with_login;
 use super::login::log_in;
 use super::socket::Socket;
-use super::stream::{Stream, connect};
+use super::stream::{Dialer, Stream, connect};
 use crate::stores::Credentials;
-use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
 
@@ -33,9 +32,9 @@ enum Transport {
 }
 
 /// Opens a connection. The caller sets the time limit.
-pub(crate) async fn open(client: &Client, tls: Option<&Tls>, login: Option<&Credentials>) -> Result<Link, RedisError> {
+pub(crate) async fn open(client: &Client, dialer: &Dialer, login: Option<&Credentials>) -> Result<Link, RedisError> {
     let client = &with_login(client, login)?;
-    connect(client, tls, |stream| over(stream, client)).await
+    connect(client, dialer, |stream| over(stream, client)).await
 }
 
 /// Logs in.

@@ -4,7 +4,7 @@
 //! hang with it. Above all, renewals must not wait for anybody.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
@@ -14,8 +14,9 @@ use tokio::task::AbortHandle;
 use super::connection::{Connection, Endpoint};
 use super::connector::{Connector, Outcome};
 use crate::store::StoreError;
-use crate::stores::net::reconnect::{Reconnect, Usable};
-use crate::stores::redis::protocol::errors::Unreachable;
+use crate::stores::net::reconnect::{Reconnect, Usable, runtime};
+use crate::stores::redis::protocol::errors::not_connected_within;
+use crate::sync::RwLock;
 
 /// The connections to one server.
 pub(crate) struct Pool {
@@ -28,7 +29,7 @@ struct Slot {
     /// Each slot has its own number, even if two threads make one for the same runtime.
     number: u64,
     id: runtime::Id,
-    attempt: Reconnect<Connection, Unreachable>,
+    attempt: Reconnect<Connection>,
     /// The task that removes the slot when its runtime ends. Until then it looks out for failovers.
     watcher: AbortHandle,
 }
@@ -80,14 +81,14 @@ impl Pool {
     /// Why the running runtime has no connection, if the last attempt failed.
     pub(crate) fn why_none(&self) -> Option<StoreError> {
         let id = Handle::try_current().ok()?.id();
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        Some(slots.iter().find(|slot| slot.id == id)?.attempt.failure()?.explain(&self.endpoint().address))
+        let slots = self.slots.read();
+        slots.iter().find(|slot| slot.id == id)?.attempt.failure()
     }
 
     /// Begins to open a connection for the running runtime, unless one works or is being opened.
     pub(crate) fn begin(self: &Arc<Self>) {
         let Ok(runtime) = Handle::try_current() else { return };
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.slots.read();
         let slot = slots.iter().find(|slot| slot.id == runtime.id());
         let begun = slot.is_some_and(|slot| slot.attempt.current().is_some());
         drop(slots);
@@ -98,7 +99,7 @@ impl Pool {
     }
 
     fn usable(&self, id: runtime::Id) -> Option<Arc<Connection>> {
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.slots.read();
         slots.iter().find(|slot| slot.id == id)?.attempt.connection()
     }
 
@@ -109,12 +110,9 @@ impl Pool {
         // The attempt knows whether the server is silent, and then ends by itself.
         let limit = if timeout < self.connector.connect_timeout() { timeout } else { Duration::MAX };
         match tokio::time::timeout(limit, attempt.wait_for(Option::is_some)).await {
-            Ok(Ok(outcome)) => {
-                let outcome = outcome.clone().ok_or_else(ended)?;
-                outcome.map_err(|unreachable| unreachable.explain(address))
-            }
+            Ok(Ok(outcome)) => outcome.clone().ok_or_else(ended)?,
             Ok(Err(_)) => Err(ended()),
-            Err(_) => Err(Unreachable::TimedOut(timeout).explain(address)),
+            Err(_) => Err(not_connected_within(timeout, address)),
         }
     }
 
@@ -122,7 +120,7 @@ impl Pool {
     /// ending.
     fn join_attempt(self: &Arc<Self>, runtime: &Handle) -> Option<Attempt> {
         self.ensure_slot(runtime);
-        let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.write();
         let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
         if let Some(attempt) = slot.attempt.current() {
             return Some(attempt);
@@ -137,22 +135,17 @@ impl Pool {
 
     fn ensure_slot(self: &Arc<Self>, runtime: &Handle) {
         let has_one = |slots: &[Slot]| slots.iter().any(|slot| slot.id == runtime.id());
-        if has_one(&self.slots.read().unwrap_or_else(PoisonError::into_inner)) {
+        if has_one(&self.slots.read()) {
             return;
         }
         // The slot is made before the lock is taken. A runtime that is ending drops the watcher at once, which takes the lock itself.
         let slot = Slot::new(runtime, self);
-        let mut slots = self.slots.write().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.write();
         // Another thread of the same runtime may have been faster.
         if !slot.watcher.is_finished() && !has_one(&slots) {
             slots.push(slot);
         }
     }
-}
-
-fn runtime() -> Result<Handle, StoreError> {
-    let none = |_| StoreError::permanent("no Tokio runtime is running here; one with I/O and time is needed");
-    Handle::try_current().map_err(none)
 }
 
 impl Usable for Connection {
@@ -190,7 +183,7 @@ impl Drop for SlotRemover {
     fn drop(&mut self) {
         let Some(pool) = self.pool.upgrade() else { return };
         let left = {
-            let mut slots = pool.slots.write().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = pool.slots.write();
             slots.extract_if(.., |slot| slot.number == self.number).collect::<Vec<_>>()
         };
         // The slot is dropped after the lock, because its destructors may take the lock again.

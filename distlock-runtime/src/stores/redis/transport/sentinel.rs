@@ -13,14 +13,15 @@ use tokio::sync::watch as latest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use self::election::{Failure, Predecessor, PrimaryElection, Vote};
+use self::election::{Predecessor, PrimaryElection, Vote};
 use super::link::{Link, open};
+use super::stream::Dialer;
 use crate::clock::Time;
+use crate::store::StoreError;
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
-use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::address::Address;
-use crate::stores::redis::protocol::errors::Unreachable;
+use crate::stores::redis::protocol::errors::explain_connect;
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
 /// trips, and passes only if a sentinel is silent, or a server that a sentinel names.
@@ -34,7 +35,7 @@ pub(crate) struct Service {
     names: Vec<String>,
     /// The settings of connections to the primary.
     primary: ConnectionInfo,
-    tls: Option<Arc<Tls>>,
+    dialer: Dialer,
     known: latest::Sender<Option<Known>>,
     /// When sentinels were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -49,6 +50,7 @@ struct Known {
 }
 
 /// A server that was found to be the primary of a service.
+#[derive(Clone)]
 pub(crate) struct Primary {
     service: Arc<Service>,
     address: Address,
@@ -63,15 +65,15 @@ pub(crate) struct Found {
 /// What came of a question.
 enum Answer {
     Sentinel(usize, Vote),
-    Server(Address, Result<Link, Failure>),
+    Server(Address, Result<Link, StoreError>),
 }
 
 impl Service {
     /// The address in `primary` doesn't matter.
-    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, tls: Option<Arc<Tls>>) -> Service {
+    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, dialer: Dialer) -> Service {
         let names = sentinels.iter().map(|sentinel| sentinel.get_connection_info().addr().to_string()).collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
-        Service { name, sentinels, names, primary, tls, known, asked }
+        Service { name, sentinels, names, primary, dialer, known, asked }
     }
 
     /// Stands in messages while no address of a primary is known.
@@ -85,7 +87,7 @@ impl Service {
         self: &Arc<Self>,
         time: Duration,
         login: Option<&Credentials>,
-    ) -> Result<Found, Unreachable> {
+    ) -> Result<Found, StoreError> {
         let begin = Time::now();
         let (mut election, mut questions) = (PrimaryElection::new(self.sentinels.len()), JoinSet::new());
         for sentinel in 0..self.sentinels.len() {
@@ -115,7 +117,7 @@ impl Service {
                 }
                 Ok(Some(Ok(Some(Answer::Server(address, outcome))))) => election.met(&address, outcome),
                 Ok(Some(_)) | Err(_) => {}
-                Ok(None) => return Err(self.not_found(&election.explain(&self.names))),
+                Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
             if election.has_primary() {
                 grace = grace.or_else(|| Some(Instant::now() + GRACE));
@@ -125,7 +127,7 @@ impl Service {
 
     async fn ask(&self, sentinel: usize) -> Vote {
         match self.sentinels.get(sentinel) {
-            Some(sentinel) => match ask::ask(sentinel, self.tls.as_deref(), &self.name).await {
+            Some(sentinel) => match ask::ask(sentinel, &self.dialer, &self.name).await {
                 Ok((vote, _)) => vote,
                 Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
             },
@@ -134,17 +136,12 @@ impl Service {
     }
 
     /// Connects to a server, and checks that it calls itself a primary.
-    async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, Failure> {
+    async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, StoreError> {
         let text = address.to_string();
-        let link = async { open(&address.client(&self.primary)?, self.tls.as_deref(), login).await };
-        let link = link.await.map_err(|error| ask::failure(error, &text))?;
+        let link = async { open(&address.client(&self.primary)?, &self.dialer, login).await };
+        let link = link.await.map_err(|error| explain_connect(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)
-    }
-
-    fn not_found(&self, failure: &Failure) -> Unreachable {
-        let text = format!("no primary of `{}` was found: {}", self.name, failure.text);
-        Unreachable::NotFound { text, permanent: failure.permanent }
     }
 
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {

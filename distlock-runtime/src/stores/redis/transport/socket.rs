@@ -9,8 +9,8 @@ mod tests;
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use self::queue::Queue;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
+use crate::sync::{Mutex, MutexGuard};
 
 /// About ten commands have this many bytes. Then they are written at once. If we waited for more, the server would have nothing to do meanwhile.
 /// `cargo xtask compare --only shared --only apart --only redlock` shows what another number does.
@@ -97,7 +98,7 @@ impl Socket {
 
     pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
         let answer = {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             let (is_alone, answer) = (state.queue.is_idle(), state.add(command));
             self.shared.send(state, is_alone);
             answer
@@ -108,7 +109,7 @@ impl Socket {
     /// Sends commands together. Each has an answer of its own.
     pub(crate) async fn send_all(&self, commands: &[Command], timeout: Duration) -> Result<Vec<Value>, RedisError> {
         let answers: Vec<_> = {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             let is_alone = state.queue.is_idle();
             let answers = commands.iter().map(|command| state.add(command)).collect();
             self.shared.send(state, is_alone);
@@ -119,7 +120,7 @@ impl Socket {
 
     /// Keeps later commands from overtaking those in an open batch.
     pub(crate) fn close_batches(&self) {
-        self.shared.lock().queue.close_batches();
+        self.shared.state.lock().queue.close_batches();
     }
 }
 
@@ -145,10 +146,6 @@ impl State {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Writes what is unsent, or leaves that to the reader, so that others can add commands before.
     fn send(&self, mut state: MutexGuard<'_, State>, is_alone: bool) {
         if !state.is_full && (is_alone || state.queue.unsent.len() >= ENOUGH) {
@@ -172,7 +169,7 @@ impl Shared {
             // Some commands are lost, so the next answers would go to the wrong callers.
             return self.end();
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.has_ended {
             return;
         }
@@ -189,7 +186,7 @@ impl Shared {
     /// Ends the connection. All callers get an error.
     fn end(&self) {
         self.broken.store(true, Ordering::Release);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.has_ended = true;
         let ended = (state.writer.take(), std::mem::take(&mut state.queue));
         drop(state);
@@ -246,7 +243,7 @@ impl<S: AsyncRead + Unpin> Future for Reader<S> {
 impl<S> Reader<S> {
     /// Writes what is unsent once all tasks have run that are ready. They may have more commands.
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());
         if state.is_full || state.reader_writes && std::mem::replace(&mut self.others_have_run, true) {
             (state.reader_writes, self.others_have_run) = (false, false);
@@ -264,10 +261,10 @@ impl<S> Reader<S> {
             let answer = parse(answer)?;
             // Nobody has asked for a push.
             if !matches!(answer, Value::Push { .. }) {
-                let callers = self.shared.lock().queue.next_callers();
+                let callers = self.shared.state.lock().queue.next_callers();
                 let failed = callers.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?.answer(answer);
                 if !failed.members.is_empty() {
-                    let mut state = self.shared.lock();
+                    let mut state = self.shared.state.lock();
                     if !state.has_ended {
                         state.queue.repeat(failed);
                         self.shared.send(state, false);

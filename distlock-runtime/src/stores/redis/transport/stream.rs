@@ -1,5 +1,8 @@
 //! Connects to a server, for commands, for a subscription or for a sentinel.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use redis::io::tcp::socket2::SockRef;
 use redis::{Client, ConnectionAddr, RedisError};
 use tokio::net::TcpStream;
@@ -18,15 +21,22 @@ pub(super) enum Stream {
     OfTheCrate,
 }
 
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    /// `None` for a client of the application, which doesn't tell its certificates.
+    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) timeout: Duration,
+}
+
 /// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     client: &Client,
-    tls: Option<&Tls>,
+    dialer: &Dialer,
     greet: impl Fn(Stream) -> F,
 ) -> Result<T, RedisError> {
     let info = client.get_connection_info();
     let greet = &greet;
-    let (host, port, tls) = match (info.addr(), tls) {
+    let (host, port, tls) = match (info.addr(), dialer.tls.as_deref()) {
         (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
         (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) => (host, *port, Some(tls)),
         #[cfg(unix)]
@@ -44,7 +54,7 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
         greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Stream::Tcp(tcp) }).await
     };
-    dial((host.as_str(), port), RedisError::from, greet_address).await.map_err(|errors| {
+    dial((host.as_str(), port), dialer.timeout, RedisError::from, greet_address).await.map_err(|errors| {
         // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
         let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
         with_hint_at_start(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()), client)

@@ -3,8 +3,8 @@
 mod discovery;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use redis::{Client, ConnectionInfo};
@@ -16,6 +16,7 @@ use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::topology::server::Server;
 use crate::stores::redis::transport::connector::{Setup, Target};
+use crate::sync::RwLock;
 
 /// If nodes haven't been asked for this long, the process was paused, and other nodes may have the slots by now.
 const OVERDUE: Duration = Duration::from_secs(3);
@@ -75,7 +76,7 @@ impl Topology {
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
-        self.access.setup.connect_timeout
+        self.access.setup.dialer.timeout
     }
 
     pub(super) fn describe(&self) -> String {
@@ -156,11 +157,11 @@ impl Topology {
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> std::sync::RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 }
 

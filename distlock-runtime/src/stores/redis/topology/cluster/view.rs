@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redis::Value;
 
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::redis::protocol::address::{Address, text};
 use crate::stores::redis::topology::part::SLOTS;
 
 /// What one node says.
@@ -81,14 +81,6 @@ fn endpoints(slots: &Value) -> HashMap<String, Address> {
         }
     }
     endpoints
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
-    }
 }
 
 /// Keeps the views that are about our cluster. A node may have joined another cluster, or a node of another cluster may have its address now.

@@ -1,8 +1,8 @@
 //! One of several independent servers, and whether it has a vote.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::{Handle, Id};
@@ -11,6 +11,7 @@ use tracing::{info, warn};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::redis::topology::server::Server;
+use crate::sync::Mutex;
 
 /// For how long a server may owe an answer. After that, it is asked only if the others can't decide.
 const SILENCE: Duration = Duration::from_millis(50);
@@ -63,7 +64,7 @@ impl Node {
 
     /// Requests to a frozen server would pile up until they time out.
     fn is_silent(&self) -> bool {
-        let pending = self.pending();
+        let pending = self.pending.lock();
         if pending.is_empty() {
             return false;
         }
@@ -72,15 +73,11 @@ impl Node {
         pending.iter().any(|pending| pending.runtime == runtime && silent(pending))
     }
 
-    fn pending(&self) -> MutexGuard<'_, Vec<Pending>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a request until the result is dropped. The request is over after `timeout`.
     pub(super) fn ask(self: &Arc<Self>, timeout: Duration) -> Question {
         let (now, runtime) = (Time::now(), runtime());
         let until = now.saturating_add(timeout);
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         match pending.iter_mut().find(|pending| pending.runtime == runtime) {
             Some(pending) => {
                 pending.open += 1;
@@ -149,7 +146,7 @@ impl Question {
             }
             _ => self.node.works(),
         }
-        if let Some(pending) = self.node.pending().iter_mut().find(|pending| pending.runtime == self.runtime) {
+        if let Some(pending) = self.node.pending.lock().iter_mut().find(|pending| pending.runtime == self.runtime) {
             pending.heard = Time::now();
         }
     }
@@ -157,7 +154,7 @@ impl Question {
 
 impl Drop for Question {
     fn drop(&mut self) {
-        let mut pending = self.node.pending();
+        let mut pending = self.node.pending.lock();
         if let Some(at) = pending.iter().position(|pending| pending.runtime == self.runtime) {
             let over = pending.get_mut(at).is_some_and(|pending| {
                 pending.open = pending.open.saturating_sub(1);

@@ -3,12 +3,13 @@
 //! Each attempt to acquire a lock has a value of its own. An attempt that failed is taken back while the next one goes on, and a release that
 //! arrives late must not free what the next one has set.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::clock::unix_millis;
 use crate::store::Lock;
 use crate::stores::notes::Notes;
+use crate::sync::Mutex;
 
 /// The locks of which values may stand on some server.
 pub(super) struct Placements {
@@ -91,7 +92,7 @@ impl Placements {
         self.notes.change(lock, |placement| {
             let unknown = || {
                 let attempt = Attempt::new(lock.token.to_owned(), self.servers);
-                attempt.votes().iter_mut().for_each(|vote| vote.stands = true);
+                attempt.votes.lock().iter_mut().for_each(|vote| vote.stands = true);
                 attempt.granted.store(true, Ordering::SeqCst);
                 Placement { attempts: vec![Arc::new(attempt)], count: 1 }
             };
@@ -138,12 +139,8 @@ impl Attempt {
         Attempt { token, asked_at: unix_millis(), revoked, votes, closed, granted }
     }
 
-    fn votes(&self) -> MutexGuard<'_, Vec<Vote>> {
-        self.votes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with<T: Default>(&self, server: usize, change: impl FnOnce(&mut Vote) -> T) -> T {
-        self.votes().get_mut(server).map(change).unwrap_or_default()
+        self.votes.lock().get_mut(server).map(change).unwrap_or_default()
     }
 
     /// Notes that a request to set the value is about to be sent. Not if the value is being taken back: whoever does that closes the attempt
@@ -212,7 +209,7 @@ impl Attempt {
     }
 
     fn is_free(&self) -> bool {
-        !self.votes().iter().any(|vote| vote.stands)
+        !self.votes.lock().iter().any(|vote| vote.stands)
     }
 }
 

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use redis::{Client, ErrorKind, RedisError, Value};
 
-use super::election::{Failure, Vote};
-use crate::stores::net::tls::Tls;
-use crate::stores::redis::protocol::address::Address;
+use super::election::Vote;
+use crate::store::StoreError;
+use crate::stores::redis::protocol::address::{Address, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
 use crate::stores::redis::transport::link::{Link, over};
-use crate::stores::redis::transport::stream::connect;
+use crate::stores::redis::transport::stream::{Dialer, connect};
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(sentinel: &Client, tls: Option<&Tls>, service: &str) -> Result<(Vote, Link), RedisError> {
+pub(super) async fn ask(sentinel: &Client, dialer: &Dialer, service: &str) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
         let link = over(stream, sentinel).await?;
         Ok((question(&link, service).await?, link))
     };
-    connect(sentinel, tls, greet).await
+    connect(sentinel, dialer, greet).await
 }
 
 /// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a
@@ -31,37 +31,30 @@ pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, Red
     Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
 }
 
-pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> Failure {
+pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> StoreError {
     let address = format!("the sentinel {}", sentinel.get_connection_info().addr());
     if error.code() == Some("NOAUTH") {
         let text = format!("{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)");
-        return Failure { text, permanent: true };
+        return StoreError::permanent(text);
     }
-    failure(error, &address)
+    explain_connect(error, &address)
 }
 
 /// Checks that a server calls itself a primary.
-pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), Failure> {
+pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), StoreError> {
     let answer = link.send(&Command::new("ROLE"), Duration::MAX).await;
-    let role = match answer.map_err(|error| failure(error, address))? {
+    let role = match answer.map_err(|error| explain_connect(error, address))? {
         Value::Array(parts) => parts.first().and_then(text),
         _ => None,
     };
     match role.as_deref() {
         Some("master") => Ok(()),
-        Some("slave") => Err(transient(format!("{address} is a replica"))),
-        role => Err(transient(format!("{address} is no primary, but a {}", role.unwrap_or("server without a role")))),
+        Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
+        role => Err(StoreError::transient(format!(
+            "{address} is no primary, but a {}",
+            role.unwrap_or("server without a role")
+        ))),
     }
-}
-
-/// Why a server or a sentinel can't be used.
-pub(super) fn failure(error: RedisError, address: &str) -> Failure {
-    let error = explain_connect(error, address);
-    Failure { permanent: !error.is_transient(), text: error.to_string() }
-}
-
-fn transient(text: String) -> Failure {
-    Failure { text, permanent: false }
 }
 
 fn address_in(answer: &Value) -> Result<Option<Address>, RedisError> {
@@ -82,12 +75,4 @@ fn epoch_in(answer: &Value) -> u64 {
     let Value::Array(fields) = answer else { return 0 };
     let mut pairs = fields.chunks_exact(2).filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
     pairs.find(|(name, _)| name == "config-epoch").and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0)
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
-    }
 }

@@ -2,23 +2,17 @@
 
 use std::cmp::Reverse;
 
+use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
 
 /// What a sentinel says.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) enum Vote {
     /// The primary, and the epoch of the failover that promoted it. A later failover has a higher epoch.
     For(Address, u64),
     /// It has never heard of the service.
     Unknown,
-    Failed(Failure),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
-    pub(super) text: String,
-    /// Whether it stays until somebody fixes something.
-    pub(super) permanent: bool,
+    Failed(StoreError),
 }
 
 /// What came of asking a server for its role.
@@ -28,7 +22,7 @@ enum Met<C> {
     /// It calls itself a primary, over this connection.
     Primary(C),
     /// It can't be reached, or is no primary.
-    Not(Failure),
+    Not(StoreError),
 }
 
 /// What the sentinels of a service say, and the servers that they name.
@@ -72,7 +66,7 @@ impl<C> PrimaryElection<C> {
     }
 
     /// Notes what came of asking a server.
-    pub(super) fn met(&mut self, address: &Address, outcome: Result<C, Failure>) {
+    pub(super) fn met(&mut self, address: &Address, outcome: Result<C, StoreError>) {
         if let Some((_, met)) = self.servers.iter_mut().find(|(known, _)| known == address) {
             *met = outcome.map_or_else(Met::Not, Met::Primary);
         }
@@ -89,7 +83,7 @@ impl<C> PrimaryElection<C> {
     /// means: than that of a server that can't be reached, or than that of the primary that was found before. A majority can name it if the
     /// sentinels were set up again.
     pub(super) fn winner(&mut self, before: Option<&Predecessor>, is_over: bool) -> Option<(Address, u64, C)> {
-        if !is_over && self.votes.contains(&None) {
+        if !is_over && self.votes.iter().any(Option::is_none) {
             return None;
         }
         let mut order: Vec<_> = (0..self.servers.len()).map(|at| (self.support(at), at)).collect();
@@ -129,26 +123,26 @@ impl<C> PrimaryElection<C> {
     }
 
     /// What each sentinel says, and what came of asking the servers that they name.
-    pub(super) fn explain(&self, sentinels: &[String]) -> Failure {
+    pub(super) fn explain(&self, service: &str, sentinels: &[String]) -> StoreError {
         let votes = self.votes.iter().zip(sentinels).map(|(vote, name)| match vote {
             Some(Vote::For(address, _)) => format!("the sentinel {name} names {address}"),
             Some(Vote::Unknown) => format!("the sentinel {name} does not know the service"),
-            Some(Vote::Failed(failure)) => failure.text.clone(),
+            Some(Vote::Failed(failure)) => failure.to_string(),
             None => format!("the sentinel {name} did not answer in time"),
         });
         let met = self.servers.iter().map(|(address, met)| match met {
             Met::NotYet => format!("{address} did not answer in time"),
             Met::Primary(_) => format!("{address} is out of date: others were named with a later epoch"),
-            Met::Not(failure) => failure.text.clone(),
+            Met::Not(failure) => failure.to_string(),
         });
-        Failure { text: votes.chain(met).collect::<Vec<_>>().join("; "), permanent: self.will_last() }
+        let text = format!("no primary of `{service}` was found: {}", votes.chain(met).collect::<Vec<_>>().join("; "));
+        if self.will_last() { StoreError::permanent(text) } else { StoreError::transient(text) }
     }
 
     /// Whether another try would be useless, because somebody has to fix something.
     fn will_last(&self) -> bool {
-        let is_permanent = |failure: &Failure| failure.permanent;
-        let servers = self.servers.iter().all(|(_, met)| matches!(met, Met::Not(failure) if failure.permanent));
-        let refused = self.votes.iter().flatten().any(|vote| matches!(vote, Vote::Failed(f) if is_permanent(f)));
+        let servers = self.servers.iter().all(|(_, met)| matches!(met, Met::Not(failure) if !failure.is_transient()));
+        let refused = self.votes.iter().flatten().any(|vote| matches!(vote, Vote::Failed(f) if !f.is_transient()));
         let unknown = self.votes.iter().all(|vote| matches!(vote, Some(Vote::Unknown)));
         servers && (!self.servers.is_empty() || refused || unknown)
     }
@@ -174,15 +168,15 @@ mod tests {
             let vote = match *vote {
                 "." => continue,
                 "?" => Vote::Unknown,
-                "x" => Vote::Failed(Failure { text: "it is down".to_owned(), permanent: false }),
-                "!" => Vote::Failed(Failure { text: "no right".to_owned(), permanent: true }),
+                "x" => Vote::Failed(StoreError::transient("it is down")),
+                "!" => Vote::Failed(StoreError::permanent("no right")),
                 named => Vote::For(address(&named[..1]), named[1..].parse().unwrap()),
             };
             let Some(new) = election.vote(sentinel, vote) else { continue };
             if primaries.contains(&new.host) {
                 election.met(&new, Ok(()));
             } else if !silent.contains(&new.host) {
-                election.met(&new, Err(Failure { text: "it is a replica".to_owned(), permanent: false }));
+                election.met(&new, Err(StoreError::transient("it is a replica")));
             }
         }
         election
@@ -227,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_failure_lasts_if_somebody_must_fix_something_and_nothing_else_is_wrong() {
-        let lasts = |votes, primaries| election(votes, primaries, "").explain(&[]).permanent;
+        let lasts = |votes, primaries| !election(votes, primaries, "").explain("m", &[]).is_transient();
         assert!(lasts("? ? ?", "") && lasts("! x x", "") && lasts("! ? !", ""));
         assert!(!lasts("? ? x", "") && !lasts("x x x", "") && !lasts("A4 ! !", "") && !lasts("? ? .", ""));
     }
@@ -235,7 +229,7 @@ mod tests {
     #[test]
     fn a_failure_says_what_each_sentinel_has_said() {
         let names = ["h1", "h2", "h3", "h4"].map(str::to_owned);
-        let text = election("A4 x ? .", "", "").explain(&names).text;
+        let text = election("A4 x ? .", "", "").explain("m", &names).to_string();
         for part in ["h1 names A:6379", "it is down", "h3 does not know", "h4 did not answer", "it is a replica"] {
             assert!(text.contains(part), "{part}: {text}");
         }

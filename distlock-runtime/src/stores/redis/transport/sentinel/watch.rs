@@ -111,7 +111,7 @@ impl Service {
     async fn ask_over(&self, sentinel: usize, connection: Option<Link>) -> Option<(Vote, Link)> {
         match connection {
             Some(link) => Some((ask::question(&link, &self.name).await.ok()?, link)),
-            None => ask::ask(self.sentinels.get(sentinel)?, self.tls.as_deref(), &self.name).await.ok(),
+            None => ask::ask(self.sentinels.get(sentinel)?, &self.dialer, &self.name).await.ok(),
         }
     }
 }

@@ -105,7 +105,7 @@ struct Busy<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Busy<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let other = self.other.lock().unwrap().take();
+        let other = self.other.lock().take();
         if let Some((socket, command)) = other {
             // This sends the command, and doesn't wait.
             assert!(socket.send(&command, PATIENT).now_or_never().is_none());
@@ -133,7 +133,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     let mut commands = Vec::new();
     ask(1).write_to(&mut commands);
     large.write_to(&mut commands);
-    *other.lock().unwrap() = Some((socket.clone(), large));
+    *other.lock() = Some((socket.clone(), large));
     let first = tokio::spawn(async move { socket.send(&ask(1), PATIENT).await });
     let received = tokio::time::timeout(PATIENT, server.read_exact(&mut commands)).await;
     received.expect("the second command was left behind").unwrap();

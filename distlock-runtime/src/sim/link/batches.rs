@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::link::{Link, Server};
-use super::{beside, here, thread};
+use super::{Link, Server};
+use crate::sim::{beside, here, thread};
 use crate::store::StoreError;
 
 /// One batch in so many is rolled back, after [`LOCK_TIMEOUT`].
@@ -19,17 +19,17 @@ const ROLLED_BACK: u8 = 10;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Acquisitions,
     Releases,
 }
 
 #[derive(Default)]
-pub(super) struct Batches {
+pub(crate) struct Batches {
     /// Each thread of each process has a pool.
     pools: Mutex<BTreeMap<(usize, usize), Arc<Pool>>>,
     /// How many requests were sent together with others.
-    pub(super) members: AtomicUsize,
+    pub(crate) members: AtomicUsize,
 }
 
 struct Pool {
@@ -48,7 +48,7 @@ struct Member {
 
 impl Link {
     /// Sends a request in a batch, if this link has batches.
-    pub(super) async fn ask_in_batch<T: Send + 'static>(
+    pub(crate) async fn ask_in_batch<T: Send + 'static>(
         &self,
         kind: Kind,
         timeout: Duration,
