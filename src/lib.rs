@@ -72,9 +72,10 @@ pub use distlock_macros::distributed_lock;
 #[cfg(feature = "idempotent")]
 pub use distlock_macros::scheduled;
 pub use distlock_runtime::{
-    Backoff, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease, LockError, LockEvent,
-    LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest, LockStatus, LostReason,
-    MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity, StoreConfig, Waiter, store,
+    Backoff, BlockingGuard, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease,
+    LockError, LockEvent, LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest,
+    LockStatus, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity,
+    StoreConfig, Waiter, store,
 };
 
 #[cfg(feature = "conformance")]

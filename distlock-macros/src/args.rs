@@ -14,6 +14,7 @@ pub(crate) struct Args {
     pub(crate) key: Slot<Expr>,
     pub(crate) keys: Slot<Expr>,
     pub(crate) global: Slot<()>,
+    pub(crate) blocking: Slot<()>,
     pub(crate) ttl: Slot<Expr>,
     pub(crate) retry: Slot<Expr>,
     pub(crate) backoff: Slot<Expr>,
@@ -145,9 +146,10 @@ impl Args {
 
     fn read_named(&mut self, names: &Names, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
         let text = name.to_string();
-        if text == "global" && names.has(&text) {
+        if matches!(&*text, "global" | "blocking") && names.has(&text) {
             // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
-            self.global.fill(name.clone(), (), &mut self.mistakes);
+            let slot = if text == "global" { &mut self.global } else { &mut self.blocking };
+            slot.fill(name.clone(), (), &mut self.mistakes);
             flag(name, input)?;
         } else if let Some(slot) = self.slot(&text).filter(|_| names.has(&text)) {
             let mut mistakes = Mistakes::default();
@@ -200,6 +202,8 @@ impl Args {
         let meant = names.meant(&text).unwrap_or(&text);
         if let Some(slot) = self.slot(meant) {
             slot.spoil();
+        } else if meant == "blocking" {
+            self.blocking.spoil();
         }
     }
 }

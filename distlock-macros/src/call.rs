@@ -19,7 +19,7 @@ use crate::words::Word;
 // Output:
 //     let __distlock_key = KEY;
 //     let __distlock_options = OPTIONS;
-//     let __distlock_call = Call::new(Option::None, __distlock_key, __distlock_options, concat!(module_path!(), "::", "pay"));
+//     let __distlock_call = Call::new(Option::None, __distlock_key, __distlock_options, site!("pay", "order:*"));
 //
 /// All that is known before the body runs. Nothing of the parameters is moved for it.
 ///
@@ -31,6 +31,7 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     let name = function.name().to_string();
     let manager = manager(spec);
     let key = keys(spec);
+    let classes = spec.keys.each().iter().map(class);
     let (late_options, options) = options(spec);
     let here = spec.is_idempotent().then(|| quote_spanned!(mixed=> .in_function(|| ())));
     let result_name = spec.name.as_ref().map(|name| quote_spanned!(mixed=> .name(#name)));
@@ -40,7 +41,7 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
             #manager,
             __distlock_key,
             #options,
-            #krate::__private::concat!(#krate::__private::module_path!(), "::", #name),
+            #krate::__private::site!(#name #(, #classes)*),
         )
         #here
         #result_name
@@ -54,6 +55,11 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     }
     let call = params::in_view(quote_spanned!(mixed=> { #before #call }), params, &mentions);
     quote_spanned!(mixed=> let #mutable __distlock_call = #call;)
+}
+
+fn class(key: &Key) -> String {
+    let Key::Template(pieces) = key else { return String::new() };
+    pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" }).collect()
 }
 
 // Input:

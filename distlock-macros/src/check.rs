@@ -12,7 +12,7 @@ use crate::mentions::Mentions;
 use crate::mistakes::Mistakes;
 use crate::names::example;
 use crate::options::{self, Value, option};
-use crate::returning::{self, Shape};
+use crate::returning;
 use crate::template::placeholders;
 use crate::types;
 use crate::words::{self, Word};
@@ -238,7 +238,7 @@ pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -
         (Some(ident), _) if function.names().contains(&ident.to_string()) => {
             format!("`{ident}` would hide the parameter `{ident}`; choose another name")
         }
-        (Some(ident), _) if function.shape != Shape::Async && !returning::can_use_lease(&function.body, ident) => {
+        (Some(ident), _) if function.shape.returns_future() && !returning::can_use_lease(&function.body, ident) => {
             format!(
                 "a function that returns its future has `{ident}` only inside its `async` blocks, and none of them uses it; \
                  do the work in an `async move {{ .. }}`"

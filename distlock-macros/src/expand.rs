@@ -21,7 +21,7 @@ use crate::{detach, types};
 // Output, with `::distlock::__private::` before every name that is not the user's:
 //     async fn pay(id: u64) -> Result<Receipt, OrderError> {
 //         let __distlock_key = KEY;
-//         let mut __distlock_call = Call::new(Option::None, __distlock_key, OPTIONS, concat!(module_path!(), "::", "pay"));
+//         let mut __distlock_call = Call::new(Option::None, __distlock_key, OPTIONS, site!("pay", "order:*"));
 //         let __distlock_lease = __distlock_call.lease();
 //         run(
 //             __distlock_call,
@@ -40,7 +40,8 @@ use crate::{detach, types};
 //     }
 //
 // With further specs, which are those of attributes further down, BODY is again such a call. A function that returns its
-// future does not await: see `begin`. What we bind has names that nobody has, since a pattern may also be a unit struct or a
+// future does not await: see `begin`. A blocking one calls `run_blocking`, with `synchronous(move || { .. })` for the async block.
+// What we bind has names that nobody has, since a pattern may also be a unit struct or a
 // constant of that name.
 pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> TokenStream {
     let used = used(&function, spec, lower);
@@ -53,7 +54,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     }
     let on_drop = detach::requested(spec, lower);
     let mut inner = match function.shape {
-        Shape::Async => block(&function, &params, &used, spec, lower),
+        Shape::Async | Shape::Blocking => block(&function, &params, &used, spec, lower),
         Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, on_drop.is_some()),
     };
     if on_drop.is_some() {
@@ -62,8 +63,12 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
     let nested = lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
         let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
-        let head = (function.shape == Shape::Async).then(|| quote!(async move));
-        quote_spanned!(output=> #head { #call #run #awaited })
+        let call = quote_spanned!(output=> { #call #run #awaited });
+        match function.shape {
+            Shape::Async => quote_spanned!(output=> async move #call),
+            Shape::Blocking => synchronous(&call, &spec.krate),
+            Shape::Opaque | Shape::Boxed => call,
+        }
     });
     let (call, run) =
         locked(&function, &seen, spec, leases.first().map_or(&[], Vec::as_slice), &nested, on_drop.is_some());
@@ -106,7 +111,7 @@ pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
 /// that.
 fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     let (lease, token) = (spec.lease.as_ref(), spec.fencing_token.as_ref());
-    if function.shape == Shape::Async {
+    if !function.shape.returns_future() {
         return lease.into_iter().chain(token).map(source).collect();
     }
     let mut sources = Vec::new();
@@ -171,16 +176,19 @@ fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) 
         };
         quote_spanned!(output=> .saving(#saving.saving()))
     });
+    let run =
+        format_ident!("{}", if function.shape == Shape::Blocking { "run_blocking" } else { "run" }, span = output);
     let Some(or_else) = &spec.or_else else {
-        return quote_spanned!(output=> #private::run(__distlock_call, #inner, #private::by_outcome()#saving));
+        return quote_spanned!(output=> #private::#run(__distlock_call, #inner, #private::by_outcome()#saving));
     };
     let owning = returning::owning(or_else);
-    let or_else = if function.shape == Shape::Async && !may_detach { or_else } else { &owning };
+    let or_else = if function.shape.returns_future() || may_detach { &owning } else { or_else };
     // What the closure must satisfy is asked for where it stands.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
     let settled = quote_spanned!(place=> #asking::or_else(#inner, #or_else));
-    quote_spanned!(output=> #private::run_or_else(__distlock_call, #settled #saving))
+    let run = format_ident!("{run}_or_else", span = output);
+    quote_spanned!(output=> #private::#run(__distlock_call, #settled #saving))
 }
 
 /// The type of what the function returns in the end, if that is said.
@@ -220,10 +228,17 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec, lo
         }
     });
     let block = braces(function, two_statements(body));
-    let start = sig.asyncness;
     // In braces of our own edition, which drops what is left of the body's last expression before the parameters, as
     // every edition does in the plain function.
-    quote_spanned!(Span::mixed_site()=> #start move { #declared #(#leases)* #moves #block })
+    let block = quote_spanned!(Span::mixed_site()=> { #declared #(#leases)* #moves #block });
+    match sig.asyncness {
+        Some(start) => quote_spanned!(Span::mixed_site()=> #start move #block),
+        None => synchronous(&block, &spec.krate),
+    }
+}
+
+fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
+    quote_spanned!(Span::mixed_site()=> #krate::__private::synchronous(move || #block))
 }
 
 /// An empty statement and the body: of a lone expression in braces the compiler would say that it needs none.

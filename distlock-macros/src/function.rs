@@ -41,7 +41,7 @@ impl Parse for Function {
         let inner = Attribute::parse_inner(&body)?;
         attrs.extend(inner.into_iter().map(outer));
         let body = body.parse()?;
-        let hidden = if shape == Shape::Async { Vec::new() } else { returning::hidden_patterns(&sig, &body) };
+        let hidden = if shape.returns_future() { returning::hidden_patterns(&sig, &body) } else { Vec::new() };
         Ok(Self { shape, attrs, vis, sig, brace, body, hidden })
     }
 }
@@ -180,9 +180,14 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
         );
         return Err(Error::new_spanned(abi, message));
     }
-    let Some(shape) = Shape::of(sig) else {
-        return Err(Error::new_spanned(sig.fn_token, not_async(sig)));
-    };
+    let shape = Shape::of(sig);
+    if shape == Shape::Blocking && seems_future(&sig.output) {
+        let message = format!(
+            "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
+             `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`"
+        );
+        return Err(Error::new_spanned(sig.fn_token, message));
+    }
     if rest.peek(Token![;]) {
         let message = format!("`{name}` has no body to lock; put the attribute on its implementations");
         return Err(Error::new_spanned(sig.fn_token, message));
@@ -201,24 +206,15 @@ pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     })
 }
 
-fn not_async(sig: &Signature) -> String {
-    let name = &sig.ident;
-    if seems_future(&sig.output) {
-        return format!(
-            "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
-             `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`"
-        );
-    }
-    format!(
-        "only an `async fn` can wait for a lock; write `async fn {name}`, or, if it is one already, move \
-         `#[distributed_lock(..)]` above the other attribute, which has changed it"
-    )
-}
-
-/// Whether the type looks like a future, but like none that is known.
+/// Whether the type looks like a future, but like none that is known. The arguments of a `Result` don't count.
 fn seems_future(output: &ReturnType) -> bool {
     let text = output.to_token_stream().to_string();
-    ["Fut", "Pin <", "Ready <", "JoinHandle <"].iter().any(|part| text.contains(part))
+    let outermost = text.split_inclusive('<').next().unwrap_or_default();
+    let is_boxed = outermost.ends_with("Box <") && text.contains("Future <");
+    is_boxed
+        || ["Future", "Fut ", "Pin <", "Ready <", "JoinHandle <"]
+            .iter()
+            .any(|part| format!("{outermost} ").contains(part))
 }
 
 #[cfg(test)]
@@ -249,12 +245,6 @@ mod tests {
                     const X: u8 = 1;
                 ),
                 "belongs on an `async fn`",
-            ),
-            (
-                quote!(
-                    fn f() {}
-                ),
-                "write `async fn f`",
             ),
             (
                 quote!(

@@ -10,6 +10,7 @@ mod mistakes;
 mod function;
 mod returning;
 mod check;
+mod blocking;
 mod detach;
 mod key;
 mod key_macro;
@@ -78,7 +79,11 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Judges this attribute and those below it.
 fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn::Result<(Spec, Vec<Spec>)> {
-    let check = |args| check::check(Args::read(args), function);
+    let check = |args| {
+        let mut args = Args::read(args);
+        blocking::check(&mut args, function);
+        check::check(args, function)
+    };
     let mut mistakes = Mistakes::default();
     let lower = lower.into_iter().filter_map(|args| check(args).map_err(|error| mistakes.push(error)).ok());
     let lower: Vec<Spec> = lower.collect();

@@ -26,6 +26,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("mode", "read"),
     ("permits", "3"),
     ("reentrant", "false"),
+    ("blocking", ""),
     ("manager", "self.locks"),
     ("crate", "my::distlock"),
 ];
@@ -87,6 +88,7 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("idempotent", &["idempotency", "idempotency_key", "once", "dedup", "deduplicate", "remember", "cache"]),
     ("fingerprint", &["payload", "request_hash", "hash"]),
     ("on_drop", &["on_cancel", "on_disconnect", "detach", "shield", "spawn"]),
+    ("blocking", &["sync", "synchronous"]),
     ("release", &["unlock", "async_release"]),
     ("or_else", &["fallback", "on_error", "default"]),
     ("fencing_token", &["token", "fence", "fencing"]),

@@ -21,21 +21,27 @@ pub(crate) enum Shape {
     Opaque,
     /// `fn -> Pin<Box<dyn Future<Output = T>>>`
     Boxed,
+    /// Any other `fn`. It makes no future, and needs `blocking`.
+    Blocking,
 }
 
 impl Shape {
-    pub(crate) fn of(sig: &Signature) -> Option<Self> {
+    pub(crate) fn of(sig: &Signature) -> Self {
         if sig.asyncness.is_some() {
-            return Some(Self::Async);
+            return Self::Async;
         }
-        future(declared(&sig.output)?).map(|(shape, _)| shape)
+        declared(&sig.output).and_then(future).map_or(Self::Blocking, |(shape, _)| shape)
+    }
+
+    pub(crate) fn returns_future(self) -> bool {
+        matches!(self, Self::Opaque | Self::Boxed)
     }
 }
 
-/// What the function's future resolves to.
+/// What the function's future resolves to, or what a synchronous function returns.
 pub(crate) fn output(sig: &Signature) -> Option<&Type> {
     let ty = declared(&sig.output)?;
-    if sig.asyncness.is_some() { Some(ty) } else { future(ty).map(|(_, output)| output) }
+    if sig.asyncness.is_some() { Some(ty) } else { Some(future(ty).map_or(ty, |(_, output)| output)) }
 }
 
 fn declared(output: &ReturnType) -> Option<&Type> {

@@ -14,15 +14,19 @@ mod acquiring;
 mod result_poll;
 mod claim;
 mod nested;
+mod order;
 mod fencing;
 mod frames;
 mod holders;
 mod blocking;
+mod spawn_blocking;
 mod guard;
 mod release;
 mod engine;
 
 pub(crate) use self::acquire::acquire_guard;
+pub use self::blocking::BlockingGuard;
+pub(crate) use self::blocking::run_blocking;
 pub(crate) use self::engine::Engine;
 pub(crate) use self::frames::HeldLocks;
 #[cfg(feature = "test-util")]

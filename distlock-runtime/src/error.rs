@@ -45,6 +45,8 @@ pub enum LockError {
         attempts: u32,
         /// The time from the first attempt to the last refusal.
         waited: Duration,
+        /// The keys of the locked functions around the call. If the holder waits for one of these, the two calls were in a deadlock.
+        held: Box<[String]>,
     },
     /// The lock was lost while the function ran. The function was stopped at an `.await`, or it had already finished. So some of
     /// its work may be done.
@@ -167,6 +169,11 @@ pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockEr
 }
 
 impl LockError {
+    pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {
+        let source = StoreError::permanent(error.to_string());
+        LockError::Store { operation: format!("start a thread for {user}"), attempts: 1, source }
+    }
+
     /// Returns `true` if somebody else holds the lock. For a web service, this is a 409.
     pub fn is_busy(&self) -> bool {
         matches!(self, LockError::Busy { .. })

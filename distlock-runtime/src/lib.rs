@@ -38,9 +38,9 @@ mod sync;
 mod sim;
 
 pub use backoff::Backoff;
-pub use call::LockGuard;
 #[cfg(feature = "idempotent")]
 pub use call::track_replay;
+pub use call::{BlockingGuard, LockGuard};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::backend;

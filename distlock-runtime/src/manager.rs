@@ -70,6 +70,15 @@ impl LockManager {
         LockManager::builder().url(url).build().await
     }
 
+    /// Connects as [`connect`](Self::connect) does, from synchronous code. It needs no Tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of `connect`.
+    pub fn connect_blocking(url: impl Into<String>) -> Result<LockManager, LockError> {
+        LockManager::builder().url(url).build_blocking()
+    }
+
     /// Returns a lock manager for `url` at once, and connects in the background. See [`LockManagerBuilder::build_lazy`].
     ///
     /// # Errors
@@ -229,6 +238,13 @@ impl LockManager {
     /// If the future is dropped, the lock manager stays closed. Locks that are still held are released when their functions end.
     pub async fn shutdown(&self, deadline: Duration) {
         self.engine.shutdown(deadline).await;
+    }
+
+    /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the deadline, a `blocking` function loses its lock,
+    /// but nothing can stop it.
+    pub fn shutdown_blocking(&self, deadline: Duration) {
+        // A lock manager without its thread has no blocking calls to wait for.
+        let _ = self.engine.block_on(self.shutdown(deadline));
     }
 }
 

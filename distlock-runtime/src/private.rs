@@ -10,7 +10,7 @@ pub use std::boxed::Box;
 
 pub use core::option::Option;
 pub use core::time::Duration;
-pub use core::{concat, format_args, module_path, stringify};
+pub use core::format_args;
 
 pub use crate::key::Keys;
 pub use crate::key::{Key, KeyBuilder, KeyPart};
@@ -28,7 +28,19 @@ pub use crate::call::{Plain, Returned, Savable};
 use crate::events;
 pub use crate::manager::finish::{Started, finish_on_drop};
 use crate::manager::scope;
+pub use crate::request::Site;
 use crate::request::{Acquisition, Identity, ResultType};
+
+pub use crate::__site as site;
+
+/// The [`Site`] of a function, from its name and the classes of its keys.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __site {
+    ($name:literal $(, $class:literal)*) => {
+        &$crate::private::Site { function: ::core::concat!(::core::module_path!(), "::", $name), classes: &[$($class),*] }
+    };
+}
 
 /// The attribute names this to get a warning.
 #[deprecated(
@@ -77,7 +89,7 @@ pub struct Call {
     manager: Option<LockManager>,
     keys: Result<Keys, LockError>,
     options: Options,
-    function: &'static str,
+    site: &'static Site,
     identity: Result<Identity, LockError>,
     lease: Option<LeaseCell>,
 }
@@ -88,9 +100,9 @@ impl Call {
         manager: Option<LockManager>,
         keys: Result<impl Into<Keys>, LockError>,
         options: Options,
-        function: &'static str,
+        site: &'static Site,
     ) -> Call {
-        Call { manager, keys: keys.map(Into::into), options, function, identity: Ok(Identity::default()), lease: None }
+        Call { manager, keys: keys.map(Into::into), options, site, identity: Ok(Identity::default()), lease: None }
     }
 
     /// Names the function of an idempotent call by a closure in it. That knows the types that the function is called with, and
@@ -122,13 +134,13 @@ impl Call {
     }
 
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
-        let Call { manager, keys, options, function, identity, lease } = self;
+        let Call { manager, keys, options, site, identity, lease } = self;
         let prepare = || {
             let engine = manager.map_or_else(scope::manager, Ok)?.engine;
-            let request = engine.request(keys?, &options, Some(function), Identity { result_type, ..identity? })?;
+            let request = engine.request(keys?, &options, Some(site), Identity { result_type, ..identity? })?;
             Ok(Prepared { engine, acquisition: Acquisition::new(request), lease })
         };
-        prepare().inspect_err(|error| events::not_run(Some(function), error))
+        prepare().inspect_err(|error| events::not_run(Some(site.function), error))
     }
 }
 
@@ -176,4 +188,19 @@ pub fn run_or_else<F: Future, G>(
     BodyOrElse(body, settling): BodyOrElse<F, G>,
 ) -> impl Future<Output = F::Output> {
     run(call, body, settling)
+}
+
+/// Makes a future of a synchronous body. It ends in its first poll.
+pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
+    body()
+}
+
+/// Runs a [`synchronous`] body under the call's lock, on this thread.
+pub fn run_blocking<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> F::Output {
+    call::run_blocking(call.prepare(settling.result_type()), body, settling)
+}
+
+/// The same, with what [`or_else`] puts beside it.
+pub fn run_blocking_or_else<F: Future, G>(call: Call, BodyOrElse(body, settling): BodyOrElse<F, G>) -> F::Output {
+    run_blocking(call, body, settling)
 }

@@ -19,6 +19,10 @@ use crate::token::Token;
 /// What a call asks for. Only its context changes, which counts the attempts.
 #[derive(Debug)]
 pub(crate) struct Request {
+    /// The number of the lock manager's engine.
+    pub(crate) engine: u64,
+    /// `None` without the attribute.
+    pub(crate) site: Option<&'static Site>,
     pub(crate) keys: Keys,
     pub(crate) terms: Terms,
     /// The name of the holder, for people.
@@ -37,6 +41,8 @@ impl Request {
     /// The request of a call that is never made.
     pub(crate) fn nothing() -> Request {
         Request {
+            engine: u64::MAX,
+            site: None,
             keys: Key::nothing().into(),
             terms: Terms::nothing(),
             owner: "".into(),
@@ -61,6 +67,8 @@ impl Request {
     pub(crate) fn part(&self, keys: Keys, terms: &Terms) -> Request {
         let idempotent = terms.idempotent.filter(|_| self.result_key() == Some(keys.given_first()));
         Request {
+            engine: self.engine,
+            site: self.site,
             keys,
             terms: Terms { idempotent, ..*terms },
             owner: self.owner.clone(),
@@ -89,6 +97,23 @@ impl Request {
         let Terms { retry, backoff, .. } = self.terms;
         let attempt = self.context.attempts() + 1;
         (attempt <= retry).then(|| backoff.longest_pause_after(attempt))
+    }
+}
+
+/// What is known of an annotated function at compile time.
+#[derive(Debug)]
+pub struct Site {
+    /// Its path.
+    pub function: &'static str,
+    /// The template of each key as it is given, with `*` for the placeholders. It is empty for a computed key.
+    pub classes: &'static [&'static str],
+}
+
+impl Site {
+    /// The kind of a key, for the lock order. All computed keys of a function are of one kind.
+    pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
+        let index = keys.given().iter().position(|given| given == key).unwrap_or(0);
+        self.classes.get(index).filter(|class| !class.is_empty()).unwrap_or(&self.function)
     }
 }
 

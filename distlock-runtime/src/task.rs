@@ -1,19 +1,17 @@
 //! What starts tasks, and makes the tokens. In tests, a simulation can take its place.
 
-use std::cell::Cell;
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
 use uuid::Uuid;
 
-thread_local! {
-    static IS_WATCHDOG: Cell<bool> = const { Cell::new(false) };
-}
+/// The name of the thread that renews the leases.
+pub(crate) const WATCHDOG: &str = "distlock-watchdog";
 
-/// Whether [`start`] has made this thread.
 #[cfg(feature = "postgres")]
 pub(crate) fn is_watchdog() -> bool {
-    IS_WATCHDOG.get()
+    thread::current().name() == Some(WATCHDOG)
 }
 
 /// Runs `work` as a task of the running runtime.
@@ -39,11 +37,21 @@ pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static)
     }
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
-    thread::Builder::new().name(name.to_owned()).spawn(move || {
-        IS_WATCHDOG.set(true);
-        runtime.block_on(work);
-    })?;
+    thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work))?;
     Ok(handle)
+}
+
+/// A thread that drives sockets, timers and tasks. It ends when this is dropped.
+pub(crate) struct IoThread {
+    pub(crate) runtime: Handle,
+    _alive: oneshot::Sender<()>,
+}
+
+impl IoThread {
+    pub(crate) fn start(name: &str) -> io::Result<IoThread> {
+        let (alive, dropped) = oneshot::channel();
+        Ok(IoThread { runtime: start(name, async { drop(dropped.await) })?, _alive: alive })
+    }
 }
 
 pub(crate) fn uuid() -> Uuid {

@@ -39,10 +39,10 @@
 pub(crate) mod store;
 
 pub use self::store::TestStore;
-use crate::call;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::test_util::TestBackend;
+use crate::{LockManager, call};
 
 /// Returns the keys of all locks under which the calling code runs: those of annotated functions, and of
 /// [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a guard, because a guard can be held anywhere.
@@ -53,6 +53,18 @@ pub fn held_keys() -> Vec<String> {
 /// Returns the same keys, but leaves out locks that others may hold at the same time: read locks, and those with permits.
 pub fn exclusively_held_keys() -> Vec<String> {
     call::held().into_iter().filter(|(_, mode)| !mode.is_shared()).map(|(key, _)| key).collect()
+}
+
+/// Asserts that the annotated functions that `locks` has run so far take their locks in an order that can't deadlock. No deadlock has to
+/// happen for that: it is enough that each path has run once.
+///
+/// # Panics
+///
+/// With the warnings about the lock order, if there are any.
+#[track_caller]
+pub fn assert_lock_order(locks: &LockManager) {
+    let warnings = locks.engine.order.warnings();
+    assert!(warnings.is_empty(), "{}", warnings.join("\n"));
 }
 
 /// Asserts that the calling code runs under a lock, with the Cargo feature `test-util`. You can give a key, as for `format!`. Then it must be

@@ -58,6 +58,7 @@ mod fencing;
 mod idempotent;
 mod on_drop;
 mod runtimes;
+mod blocking;
 mod outages;
 mod bystanders;
 mod status;
@@ -86,6 +87,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         idempotent::TESTS,
         on_drop::TESTS,
         runtimes::TESTS,
+        blocking::TESTS,
         outages::TESTS,
         bystanders::TESTS,
         status::TESTS,

@@ -1,47 +1,70 @@
-//! `Lease::spawn_blocking` keeps the lock until its closure ends.
+//! Synchronous functions behave as they do without the attribute, and a tool that ends leaves no lock.
 
-use distlock::test_util::TestStore;
-use distlock::{Lease, LockError, LockManager, distributed_lock};
-use futures_util::FutureExt;
+use distlock::{LockError, LockManager, distributed_lock};
+use harness::process::Child;
+use rstest::rstest;
 
-use crate::calls::Body;
-use crate::fixture::{Fixture, LONG};
+use crate::fixture::{Fixture, builder};
 
-fn block(lease: &Lease, body: Body) -> impl Future<Output = Result<(), LockError>> + use<> {
-    let runtime = tokio::runtime::Handle::current();
-    lease.spawn_blocking(move || runtime.block_on(body.future(Ok::<_, ()>(()))).unwrap())
+struct Ledger {
+    locks: LockManager,
+    entries: Vec<u32>,
 }
 
-#[tokio::test]
-async fn no_closure_starts_after_the_release() {
-    let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();
-    let lease = guard.lease().clone();
-    guard.release().await.unwrap();
-    assert!(lease.spawn_blocking(|| ()).await.unwrap_err().is_lost());
-}
-
-#[tokio::test]
-async fn a_panic_reaches_the_caller_and_frees_the_lock() {
-    let store = Fixture::memory().await;
-    let guard = store.locks.lock("k").acquire().await.unwrap();
-    let closure = guard.lease().spawn_blocking::<_, ()>(|| panic!("in the closure"));
-    drop(guard);
-    let panic = std::panic::AssertUnwindSafe(closure).catch_unwind().await.unwrap_err();
-    assert_eq!(panic.downcast_ref(), Some(&"in the closure"));
-    store.is_freed("k").await;
-}
-
-#[tokio::test]
-async fn an_outage_does_not_hold_back_the_result() {
-    #[distributed_lock(key = "k", global, ttl = "10m", idempotent = "1h", lease = lease)]
-    async fn start(store: &TestStore, body: Body) -> Result<u32, LockError> {
-        drop(block(&lease, body));
-        store.fail(u32::MAX);
-        Ok(7)
+impl Ledger {
+    #[distributed_lock(key = "ledger:<index>", blocking, manager = self.locks)]
+    fn entry(&mut self, index: usize) -> Result<&mut u32, Box<dyn std::error::Error>> {
+        if index > 9 {
+            return Err("too large".into());
+        }
+        Ok(self.entries.get_mut(index).ok_or("missing")?)
     }
-    let (store, body) = (TestStore::new(), Body::default());
-    let locks = LockManager::builder().store(store.clone()).build().await.unwrap();
-    let returned = tokio::time::timeout(LONG, locks.scope(start(&store, body.clone()))).await;
-    body.finish();
-    assert!(matches!(returned, Ok(Ok(7))), "{returned:?}");
+
+    #[distributed_lock(key = "from:<from>", blocking, manager = self.locks, or_else = |_| None)]
+    #[distributed_lock(key = "to:<to>", blocking, manager = self.locks, or_else = |_| None)]
+    fn held(&self, (from, to): (u8, u8), more: impl Into<String>) -> Option<Vec<String>> {
+        Some([distlock::test_util::held_keys(), vec![more.into()]].concat())
+    }
+}
+
+#[test]
+fn bodies_borrow_return_early_and_stack() {
+    let mut ledger = Ledger { locks: LockManager::in_memory(), entries: vec![1] };
+    *ledger.entry(0).unwrap() += 1;
+    assert_eq!(ledger.entries, [2]);
+    assert_eq!([1, 10].map(|index| ledger.entry(index).unwrap_err().to_string()), ["missing", "too large"]);
+    assert_eq!(ledger.held((1, 2), "more").unwrap(), ["from:1", "to:2", "more"]);
+    let _guard = ledger.locks.lock("to:2").acquire_blocking().unwrap();
+    assert_eq!(ledger.held((1, 2), "more"), None);
+}
+
+#[test]
+fn a_body_may_start_a_runtime_and_reenter_from_it() {
+    #[distributed_lock(key = "k", global, blocking, manager = locks)]
+    fn outer(locks: &LockManager) -> Result<u8, LockError> {
+        tokio::runtime::Runtime::new().unwrap().block_on(locks.lock("k").run(async { Ok(7) }))
+    }
+    assert_eq!(outer(&LockManager::in_memory()).unwrap(), 7);
+}
+
+/// A role: holds a guard, returns by `?`, and exits at once.
+pub(crate) fn tool(arguments: &[&str]) {
+    let run = || -> Result<u8, Box<dyn std::error::Error>> {
+        let _guard = builder(arguments[0]).build_blocking()?.lock("import").acquire_blocking()?;
+        Ok("no number".parse()?)
+    };
+    std::process::exit(if run().unwrap_err().is::<std::num::ParseIntError>() { 0 } else { 1 });
+}
+
+#[rstest]
+#[cfg_attr(feature = "postgres", case::postgres(Fixture::postgres()))]
+#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
+#[case::redis(Fixture::redis())]
+#[tokio::test]
+async fn a_tool_that_returns_early_leaves_no_lock(#[case] store: impl Future<Output = Fixture>) {
+    let store = store.await;
+    for run in 0..50 {
+        let ended = Child::spawn("blocking: tool", &[&store.url]).await.wait().await;
+        assert!(ended.status.success() && !store.is_locked("import").await, "run {run}: {}", ended.output);
+    }
 }

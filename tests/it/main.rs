@@ -25,6 +25,7 @@ mod http;
 mod idempotent;
 mod jobs;
 mod keys;
+mod lock_order;
 mod misuse;
 mod observing;
 mod on_drop;
@@ -34,6 +35,7 @@ mod reentrancy;
 mod runtimes;
 #[cfg(feature = "redis")]
 mod shapes;
+mod spawn_blocking;
 mod test_util;
 
 #[cfg(feature = "postgres")]

@@ -4,11 +4,12 @@
 use crate::postgres;
 #[cfg(feature = "redis")]
 use crate::redis;
-use crate::{disconnects, http, misuse, process_exit};
+use crate::{blocking, disconnects, http, misuse, process_exit};
 
 type Role = fn(&[&str]);
 
 const ROLES: &[(&str, Role)] = &[
+    ("blocking: tool", blocking::tool),
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("disconnects: serve", disconnects::serve),

@@ -7,7 +7,7 @@ use super::{Shape, bind_lease, hidden_patterns, output};
 fn shown(sig: TokenStream) -> syn::Result<Option<(Shape, String)>> {
     let sig: Signature = syn::parse2(sig)?;
     let output = output(&sig).map(|ty| ty.to_token_stream().to_string()).unwrap_or_default();
-    Ok(Shape::of(&sig).map(|shape| (shape, output)))
+    Ok(Some((Shape::of(&sig), output)).filter(|(shape, _)| *shape != Shape::Blocking))
 }
 
 #[test]

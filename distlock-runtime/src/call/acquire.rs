@@ -3,6 +3,7 @@ use std::sync::Arc;
 use super::acquiring::Acquiring;
 use super::claim::NoLock;
 use super::engine::Engine;
+use super::frames;
 use super::guard::LockGuard;
 use super::nested::NestedCall;
 use super::result_poll::look_for_result;
@@ -23,6 +24,9 @@ pub(super) fn acquire(
 ) -> impl Future<Output = Result<LockGuard, NoLock>> {
     async move {
         let search = Search::begin(acquisition.reporter());
+        if frames::any() || acquisition.request.keys.len() > 1 {
+            engine.order.record(&acquisition.request);
+        }
         // Box the rare paths to keep the future small.
         let nested = NestedCall::of(&engine, &acquisition.request).map(|call| Box::pin(reenter(engine.clone(), call)));
         let found = match nested {

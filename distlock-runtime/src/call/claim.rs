@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::engine::Engine;
+use super::frames;
 use crate::LockError;
 use crate::admission::Permit;
 use crate::clock::Time;
@@ -192,7 +193,8 @@ impl Refused {
         let source = match self {
             Refused::Held(Refusal { index, holder, remaining, .. }) => {
                 let waited = Time::now().saturating_since(started);
-                return LockError::Busy { key: key(index), holder, remaining, attempts, waited }.into();
+                let held = frames::held().into_iter().map(|(key, _)| key).collect();
+                return LockError::Busy { key: key(index), holder, remaining, attempts, waited, held }.into();
             }
             Refused::Done(result) => return NoLock::Done(result.into()),
             Refused::Failed(error) if error.is_foreign() => {

@@ -1,14 +1,15 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::holders::{self, Guards};
+use super::order::LockOrder;
 use crate::admission::{Admission, Lane};
 use crate::clock::Time;
 use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
@@ -17,8 +18,9 @@ use crate::key::{Key, Keys};
 use crate::lease::Watchdog;
 use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
-use crate::request::{Identity, Request};
+use crate::request::{Identity, Request, Site};
 use crate::store::{LONGEST_RESULT, Lock, Store, StoreError};
+use crate::task::IoThread;
 use crate::{LockError, LostReason};
 
 /// For how long a shutdown waits in each of its last two steps.
@@ -44,6 +46,9 @@ pub(crate) struct Engine {
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
     pub(super) guards: Arc<Guards>,
+    pub(crate) order: LockOrder,
+    /// It starts with the first blocking call.
+    pub(super) blocking_thread: OnceLock<IoThread>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
     is_closing: AtomicBool,
     /// Whether the holders have ended, or their deadline has passed. From then on, nobody gets a lock.
@@ -72,6 +77,8 @@ impl Engine {
             listener: None,
             shown_keys: ShownKeys::default(),
             guards: Arc::default(),
+            order: LockOrder::default(),
+            blocking_thread: OnceLock::new(),
             is_closing: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             calls: AtomicUsize::new(0),
@@ -100,16 +107,18 @@ impl Engine {
         &self,
         keys: Keys,
         options: &Options,
-        function: Option<&'static str>,
+        site: Option<&'static Site>,
         identity: Identity,
     ) -> Result<Arc<Request>, LockError> {
         let terms = options.resolve(&self.defaults)?;
         let key = keys.given_first().as_str();
+        let function = site.map(|site| site.function);
         let context =
             CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref(), self.failures.clone());
         let (owner, schema) = (self.owner.clone(), self.store.schema());
         let longest_result = self.store.longest_result().min(LONGEST_RESULT);
-        let request = Request { keys, terms, owner, schema, longest_result, identity, context };
+        let request =
+            Request { engine: self.number, site, keys, terms, owner, schema, longest_result, identity, context };
         let checked = self.store.check(&request.lock(request.keys.given_first(), "", terms.command_timeout));
         checked.map_err(|why| LockError::InvalidOption { option: why.option, reason: why.reason })?;
         Ok(Arc::new(request))
@@ -242,7 +251,7 @@ impl Engine {
     }
 
     /// Returns whether the event has happened in time.
-    async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
+    pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
             Ok(event) => event.await.is_ok(),
             // Without a watchdog, no lock was ever acquired.

@@ -10,7 +10,6 @@ use std::pin::Pin;
 use tokio::task;
 
 use crate::lease::{Lease, Retention};
-#[cfg(feature = "test-util")]
 use crate::store::LockMode;
 
 thread_local! {
@@ -20,8 +19,6 @@ thread_local! {
 
 #[derive(Clone)]
 struct Frame {
-    /// The number of the engine. A reference to it would be counted by all threads at every poll.
-    engine: u64,
     lease: Lease,
     task: Option<task::Id>,
 }
@@ -30,8 +27,8 @@ struct Frame {
 pub(super) struct Polling(());
 
 impl Polling {
-    pub(super) fn begin(engine: u64, lease: &Lease) -> Polling {
-        let frame = Frame { engine, lease: lease.clone(), task: task::try_id() };
+    pub(super) fn begin(lease: &Lease) -> Polling {
+        let frame = Frame { lease: lease.clone(), task: task::try_id() };
         // While a thread ends, nothing is nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
         Polling(())
@@ -46,18 +43,15 @@ impl Drop for Polling {
 }
 
 /// The locks that a task held at some moment, for work that goes on outside of that task.
-pub(crate) struct HeldLocks(Vec<Frame>);
+pub(crate) struct HeldLocks(pub(super) Vec<Lease>);
 
 impl HeldLocks {
     pub(crate) fn of_this_task() -> HeldLocks {
-        let is_ours = |frame: &&Frame| frame.task == task::try_id();
-        HeldLocks(
-            FRAMES.try_with(|frames| frames.borrow().iter().filter(is_ours).cloned().collect()).unwrap_or_default(),
-        )
+        HeldLocks(leases())
     }
 
     pub(super) fn retain(&self) -> Vec<Retention> {
-        self.0.iter().filter(|frame| frame.lease.is_held()).filter_map(|frame| frame.lease.retain()).collect()
+        self.0.iter().filter(|lease| lease.is_held()).filter_map(Lease::retain).collect()
     }
 
     /// Keeps the locks from now until `work` ends. Calls in `work` can reenter them.
@@ -65,18 +59,37 @@ impl HeldLocks {
         // One value, so that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
         // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.
-        self.0.retain(|frame| !frame.lease.has_ended());
+        self.0.retain(|lease| !lease.has_ended());
         poll_fn(move |cx| {
-            let _polling: Vec<_> = self.0.iter().map(|frame| Polling::begin(frame.engine, &frame.lease)).collect();
             let (work, _retentions) = &mut lent;
-            work.as_mut().poll(cx)
+            self.in_scope(|| work.as_mut().poll(cx))
         })
     }
+
+    /// Lets calls in `work` reenter the locks.
+    pub(super) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _polling: Vec<_> = self.0.iter().map(Polling::begin).collect();
+        work()
+    }
+}
+
+/// Whether this thread is inside a locked function.
+pub(super) fn any() -> bool {
+    FRAMES.try_with(|frames| !frames.borrow().is_empty()).unwrap_or(false)
+}
+
+/// The leases of the calling task, from the outermost to the innermost.
+pub(super) fn leases() -> Vec<Lease> {
+    let ours = |frame: &Frame| (frame.task == task::try_id()).then(|| frame.lease.clone());
+    // While a thread ends, nothing is held.
+    FRAMES.try_with(|frames| frames.borrow().iter().filter_map(ours).collect()).unwrap_or_default()
 }
 
 /// The innermost lease of the calling task that belongs to this engine and `is_wanted`.
 pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
-    let matches = |frame: &&Frame| frame.engine == engine && frame.task == task::try_id() && is_wanted(&frame.lease);
+    let matches = |Frame { lease, task }: &&Frame| {
+        lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
+    };
     FRAMES.try_with(|frames| frames.borrow().iter().rfind(matches).map(|frame| frame.lease.clone())).ok().flatten()
 }
 
@@ -105,21 +118,15 @@ impl Lease {
 }
 
 /// The locks that the calling task holds, each once, from the outermost to the innermost.
-#[cfg(feature = "test-util")]
 pub(crate) fn held() -> Vec<(String, LockMode)> {
     let mut held: Vec<(String, LockMode)> = Vec::new();
-    // While a thread ends, nothing is held.
-    let _ = FRAMES.try_with(|frames| {
-        let (task, frames) = (task::try_id(), frames.borrow());
-        let leases = frames.iter().filter(|frame| frame.task == task).map(|frame| &frame.lease);
-        for lease in leases.filter(|lease| lease.check().is_ok()) {
-            for key in lease.keys() {
-                if held.iter().all(|(known, _)| known != key) {
-                    held.push((key.to_owned(), lease.request().terms.mode));
-                }
+    for lease in leases().iter().filter(|lease| lease.check().is_ok()) {
+        for key in lease.keys() {
+            if held.iter().all(|(known, _)| known != key) {
+                held.push((key.to_owned(), lease.request().terms.mode));
             }
         }
-    });
+    }
     held
 }
 

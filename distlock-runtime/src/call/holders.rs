@@ -10,20 +10,9 @@ use super::frames;
 use crate::lease::Lease;
 use crate::sync::Mutex;
 
-tokio::task_local! {
-    static BLOCKING: Lease;
-}
-
 /// Whether the caller is a function under a lock, a closure of `Lease::spawn_blocking`, or a task with a guard.
 pub(super) fn is_holder(manager: u64, guards: &Guards) -> bool {
-    frames::find(manager, Lease::is_held).is_some()
-        || BLOCKING.try_with(Lease::is_held).unwrap_or(false)
-        || guards.0.lock().contains_key(&Caller::current())
-}
-
-/// Runs a blocking closure as a holder.
-pub(super) fn run_blocking<T>(lease: Lease, work: impl FnOnce() -> T) -> T {
-    BLOCKING.sync_scope(lease, work)
+    frames::find(manager, Lease::is_held).is_some() || guards.0.lock().contains_key(&Caller::current())
 }
 
 /// How many guards each caller has acquired, and not yet dropped. A guard can't tell when it moves to another task.

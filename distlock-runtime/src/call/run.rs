@@ -275,7 +275,7 @@ fn poll_body<F: Future>(
         return Poll::Ready(Err(error));
     }
     let Some(body) = body.as_pin_mut() else { return Poll::Pending };
-    let polling = Polling::begin(guard.engine().number, lease);
+    let polling = Polling::begin(lease);
     if let Poll::Ready(returned) = body.poll(cx) {
         return Poll::Ready(Ok(returned));
     }

@@ -80,7 +80,8 @@ impl Flawed {
 
 impl Store for Flawed {
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let is_supported = matches!(self.flaw, Flaw::NoOptions) || !lock.mode.is_shared() && !lock.fenced;
+        let is_supported =
+            matches!(self.flaw, Flaw::NoOptions) || !(lock.mode.is_shared() || lock.fenced || lock.idempotent);
         if is_supported { Ok(()) } else { Err(Unsupported { option: "mode", reason: String::new() }) }
     }
 

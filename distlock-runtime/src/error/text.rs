@@ -9,9 +9,16 @@ use crate::text::OneLine;
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LockError::Busy { key, holder, remaining, attempts, waited } => {
+            LockError::Busy { key, holder, remaining, attempts, waited, held } => {
                 write!(f, "lock `{}` is {}", OneLine(key), By(holder, *remaining))?;
-                write!(f, "; gave up after {} in {}", Times(*attempts), Brief(*waited))
+                write!(f, "; gave up after {} in {}", Times(*attempts), Brief(*waited))?;
+                if let Some((first, others)) = held.split_first() {
+                    write!(f, ", while this task holds `{}`", OneLine(first))?;
+                    others.iter().take(7).try_for_each(|key| write!(f, ", `{}`", OneLine(key)))?;
+                    f.write_str(if others.len() > 7 { " and more" } else { "" })?;
+                    f.write_str("; if the holder waits for that, this is a deadlock")?;
+                }
+                Ok(())
             }
             LockError::Lost { key, reason, held_for } => {
                 write!(f, "lock `{}` was lost after {}: {reason}", OneLine(key), Brief(*held_for))
@@ -145,6 +152,7 @@ mod tests {
     #[test]
     fn a_busy_lock_is_told_in_one_sentence() {
         let error = LockError::Busy {
+            held: Box::default(),
             key: "order:42".to_owned(),
             holder: "web-1/3121".to_owned(),
             remaining: Duration::from_millis(21_400),

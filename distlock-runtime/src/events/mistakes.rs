@@ -37,3 +37,7 @@ pub(crate) fn prefix_ignored() {
                 write `?prefix=` into DISTLOCK_URL instead, or call `LockManager::builder().env()`";
     warn!(target: "distlock", "{text}");
 }
+
+pub(crate) fn lock_order(text: &str) {
+    warn!(target: "distlock", "{text}");
+}

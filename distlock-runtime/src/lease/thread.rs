@@ -13,7 +13,7 @@ use crate::{LostReason, task};
 
 /// Starts the watchdog's thread.
 pub(super) fn start(shared: Arc<Shared>) -> io::Result<Handle> {
-    task::start("distlock-watchdog", work(shared))
+    task::start(task::WATCHDOG, work(shared))
 }
 
 async fn work(shared: Arc<Shared>) {

@@ -77,11 +77,7 @@ impl Watchdog {
     }
 
     pub(crate) fn ensure_running(&self) -> Result<&Handle, LockError> {
-        self.runtime.as_ref().map_err(|error| LockError::Store {
-            operation: "start the watchdog's thread".to_owned(),
-            attempts: 1,
-            source: StoreError::permanent(error.to_string()),
-        })
+        self.runtime.as_ref().map_err(|error| LockError::no_thread("the watchdog", error))
     }
 
     /// Has the store connect the watchdog's runtime.

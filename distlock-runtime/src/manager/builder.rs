@@ -268,6 +268,17 @@ impl LockManagerBuilder {
         Ok(locks)
     }
 
+    /// Connects as [`build`](Self::build) does, from synchronous code. It needs no Tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of `build`.
+    pub fn build_blocking(self) -> Result<LockManager, LockError> {
+        let locks = self.open()?;
+        locks.engine.block_on(locks.engine.connect())??;
+        Ok(locks)
+    }
+
     /// Returns the lock manager at once, and connects in the background. So a service can start while its store is down. Until the store
     /// answers, calls behave as in any outage. [`LockManager::ping`] tells when it does.
     ///

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use crate::call::{Engine, LockGuard, Prepared, acquire_guard, by_outcome, run};
+use crate::call::{BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, run};
 use crate::key::{Key, Keys};
 use crate::options::{Mode, OnLost, Options, Release};
 use crate::request::{Acquisition, Identity};
@@ -191,6 +191,26 @@ impl LockRequest {
         let context = &acquisition.request.context;
         let (call, part) = (context.span.clone(), context.acquiring());
         acquire_guard(engine, acquisition).instrument(part).instrument(call).await
+    }
+
+    /// Takes the lock as [`acquire`](Self::acquire) does, from synchronous code. It needs no Tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Those of `acquire`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let locks = distlock::LockManager::connect_blocking("memory://")?;
+    /// let guard = locks.lock("import").acquire_blocking()?;
+    /// guard.lease().ensure_held()?;
+    /// drop(guard); // returns when the lock is free
+    /// locks.lock("import").acquire_blocking()?.release()?;
+    /// # Ok::<_, distlock::LockError>(())
+    /// ```
+    pub fn acquire_blocking(self) -> Result<BlockingGuard, LockError> {
+        self.engine.clone().block_on(self.acquire())?.map(BlockingGuard::new)
     }
 
     /// Runs `future` while the lock is held, and then frees the lock. If the lock is lost, `future` is stopped at its next

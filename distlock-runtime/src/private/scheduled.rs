@@ -84,7 +84,7 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
 
 /// Runs the body at each due time. An error is logged, too, because few await the task.
 pub async fn schedule<F: Future>(
-    Call { manager, keys, options, function, .. }: Call,
+    Call { manager, keys, options, site, .. }: Call,
     schedule: Result<Schedule, LockError>,
     JobFunctions { of_run, at_end }: JobFunctions<F::Output>,
     mut body: impl FnMut(JobRun) -> F,
@@ -98,5 +98,5 @@ pub async fn schedule<F: Future>(
         };
         LockRequest { engine, keys, options }.schedule(schedule?, work).await
     };
-    at_end(job.await.inspect_err(|error| events::not_run(Some(function), error)))
+    at_end(job.await.inspect_err(|error| events::not_run(Some(site.function), error)))
 }

@@ -22,8 +22,8 @@ use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsuppo
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, Stored, View};
 use crate::stores::downloads::Downloads;
 use crate::stores::net::http2::STREAM_WINDOW;
-use crate::stores::net::link::IoThread;
 use crate::stores::net::target::Target;
+use crate::task::IoThread;
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
@@ -37,7 +37,10 @@ pub(super) struct Etcd {
 
 impl Etcd {
     pub(super) fn new(target: Target, prefix: String) -> Result<Etcd, LockError> {
-        let (thread, layout) = (IoThread::start("distlock-etcd")?, Layout { prefix });
+        let (thread, layout) = (
+            IoThread::start("distlock-etcd").map_err(|error| LockError::no_thread("the store", &error))?,
+            Layout { prefix },
+        );
         let client = Arc::new(Client::new(target, layout.base(), thread.runtime.clone()));
         let requests = Requests::new(client.clone(), layout.clone());
         Ok(Etcd { client, layout, requests, downloads: Downloads::default(), _thread: thread })

@@ -17,9 +17,10 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Response};
-use crate::stores::net::link::{Attempt, IoThread, Link};
+use crate::stores::net::link::{Attempt, Link};
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
+use crate::task::IoThread;
 
 /// The kubelet replaces a token long before it expires.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
@@ -69,7 +70,8 @@ impl Call {
 
 impl Api {
     pub(super) fn new(cluster: Cluster) -> Result<Api, LockError> {
-        let thread = IoThread::start("distlock-kubernetes")?;
+        let thread =
+            IoThread::start("distlock-kubernetes").map_err(|error| LockError::no_thread("the store", &error))?;
         Ok(Api { cluster, token: Mutex::default(), link: Link::new(), throttle: Throttle::default(), thread })
     }
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
-use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
@@ -19,7 +18,6 @@ use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::sync::Mutex;
-use crate::{LockError, task};
 
 /// A shorter silence says nothing about a connection.
 const SHORTEST_SILENCE: Duration = Duration::from_millis(250);
@@ -199,25 +197,6 @@ impl Task {
 impl Drop for Task {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// The thread of a store's connections. It ends when this is dropped.
-pub(crate) struct IoThread {
-    pub(crate) runtime: Handle,
-    _alive: oneshot::Sender<()>,
-}
-
-impl IoThread {
-    pub(crate) fn start(name: &str) -> Result<IoThread, LockError> {
-        let (alive, dropped) = oneshot::channel();
-        let failed = |error: std::io::Error| LockError::Store {
-            operation: "start the store's thread".to_owned(),
-            attempts: 1,
-            source: StoreError::permanent(error.to_string()),
-        };
-        let runtime = task::start(name, async { drop(dropped.await) }).map_err(failed)?;
-        Ok(IoThread { runtime, _alive: alive })
     }
 }
 

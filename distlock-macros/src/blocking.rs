@@ -1,0 +1,45 @@
+//! `blocking`: a synchronous function has to say so, or a forgotten `async` would block a worker thread.
+
+use syn::Expr;
+
+use crate::args::{Args, Slot};
+use crate::function::Function;
+use crate::returning::Shape;
+use crate::words::{self, Word};
+
+pub(crate) fn check(args: &mut Args, function: &Function) {
+    let name = &function.sig.ident;
+    match (&args.blocking, function.shape) {
+        (Slot::Empty, Shape::Blocking) => {
+            let message = format!(
+                "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, or add `blocking` to the \
+                 attribute if it is synchronous; if it is async already, move `#[distributed_lock(..)]` above the other \
+                 attribute, which has changed it"
+            );
+            args.mistakes.under(&function.sig.fn_token, message);
+        }
+        (Slot::Filled(_), Shape::Blocking) => cannot_be_stopped(args),
+        (Slot::Filled(blocking), _) => {
+            args.mistakes.under(
+                &blocking.name,
+                format!("`blocking` is for a synchronous function, and `{name}` is async; remove it"),
+            );
+        }
+        _ => {}
+    }
+}
+
+fn cannot_be_stopped(args: &mut Args) {
+    if let Some(on_drop) = std::mem::take(&mut args.on_drop).given() {
+        args.mistakes
+            .under(&on_drop.name, "a `blocking` call can't be dropped, and always runs to its end; remove `on_drop`");
+    }
+    let cancels = |value: &Expr| matches!(words::on_lost(value), Ok(Word::Cancel));
+    if let Slot::Filled(on_lost) = &args.on_lost
+        && cancels(&on_lost.value)
+    {
+        let message = "nothing can stop a `blocking` function; remove `on_lost`, add `lease = lease`, and call `lease.ensure_held()?` \
+                       between its steps";
+        args.mistakes.under(&on_lost.value, message);
+    }
+}

@@ -1,0 +1,74 @@
+//! Blocking work under the lock of an async call.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tracing::Span;
+
+use super::frames::HeldLocks;
+use crate::lease::Lease;
+use crate::{LockError, LostReason, task};
+
+impl Lease {
+    /// Runs `work` on Tokio's blocking pool, and keeps the lock until it ends.
+    ///
+    /// A thread can't be cancelled. With `tokio::task::spawn_blocking`, a dropped call frees its lock while the closure still runs. Here,
+    /// the lock stays held and renewed, also if the call is dropped or returns first. So do the locks of the functions around the call.
+    /// A `blocking` function that `work` calls can reenter all of them.
+    ///
+    /// The lock can still be lost, and `max_hold` and the deadline of a shutdown still apply. None of these stops the closure. Give
+    /// long work a clone of the lease, and call [`ensure_held`](Self::ensure_held) between its steps.
+    ///
+    /// # Errors
+    ///
+    /// In both cases, `work` didn't run:
+    ///
+    /// - [`LockError::Lost`] if the lock was lost or released before.
+    /// - [`LockError::ShuttingDown`] if the Tokio runtime is shutting down.
+    ///
+    /// # Panics
+    ///
+    /// If `work` panics, the returned future resumes that panic.
+    ///
+    /// # Cancel safety
+    ///
+    /// `work` starts without a poll, and goes on under the lock if the future is dropped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager, distributed_lock};
+    ///
+    /// #[distributed_lock(key = "invoice:<id>", lease = lease)]
+    /// async fn render(id: u64) -> Result<String, LockError> {
+    ///     lease.spawn_blocking(move || format!("invoice {id}")).await
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// assert_eq!(LockManager::in_memory().scope(render(7)).await?, "invoice 7");
+    /// # Ok(()) }
+    /// ```
+    pub fn spawn_blocking<F, T>(&self, work: F) -> impl Future<Output = Result<T, LockError>> + Send + use<F, T>
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        let (lease, span, (sender, receiver)) = (self.clone(), Span::current(), oneshot::channel());
+        let mut locks = HeldLocks::of_this_task();
+        let (own, outer) = (self.retain(), locks.retain());
+        locks.0.push(self.clone());
+        let locked = move || {
+            // The closure may have waited for a thread.
+            lease.ensure_held()?;
+            let _retentions = (own.ok_or_else(|| lease.lost_error(LostReason::Released))?, outer);
+            Ok(locks.in_scope(|| span.in_scope(work)))
+        };
+        let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(locked))));
+        match Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(job)),
+            Err(_) => drop(task::start("distlock-blocking", async { drop(tokio::task::spawn_blocking(job).await) })),
+        }
+        async { receiver.await.map_err(|_| LockError::ShuttingDown)?.unwrap_or_else(|panic| resume_unwind(panic)) }
+    }
+}

@@ -1,0 +1,103 @@
+//! Nested calls that can deadlock are reported before they do.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use distlock::test_util::assert_lock_order;
+use distlock::{LockError, LockManager, distributed_lock};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tracing::Level;
+
+use crate::events::{listen, seen_with};
+
+type Work = BoxFuture<'static, Result<(), LockError>>;
+
+macro_rules! locked {
+    ($name:ident, $id:ident, $($argument:tt)*) => {
+        fn $name($id: u8, work: Work) -> Work {
+            #[distributed_lock($($argument)*)]
+            async fn $name($id: u8, work: Work) -> Result<(), LockError> {
+                work.await
+            }
+            $name($id, work).boxed()
+        }
+    };
+}
+
+locked!(order, id, key = "order:<id>", wait = "1m");
+locked!(stock, id, key = "stock:<id>", wait = "1m");
+locked!(read_stock, id, key = "stock:{id}", wait = "1m", mode = read);
+locked!(try_order, id, key = "order:<id>", retry = 1);
+locked!(user, id, key = format!("user:{id}"), wait = "1m");
+locked!(both, id, keys = ["stock:<id>", "order:<id>"], wait = "1m");
+locked!(varying, id, keys = ["<id>:a", "5:<id>", "5:x<id>"], wait = "1m");
+locked!(logged, id, key = "logged:<id>", wait = "1m");
+
+fn done() -> Work {
+    async { Ok(()) }.boxed()
+}
+
+/// Makes the calls one after the other, so none ever waits.
+async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
+    let locks = LockManager::in_memory();
+    for call in calls {
+        locks.scope(call).await.unwrap();
+    }
+    let text =
+        catch_unwind(AssertUnwindSafe(|| assert_lock_order(&locks))).err().map(|panic| panic.downcast::<String>());
+    text.map_or(Vec::new(), |text| text.unwrap().replace("it::lock_order::", "").lines().map(str::to_owned).collect())
+}
+
+#[tokio::test]
+async fn opposite_nesting_warns_once_and_names_both_functions() {
+    let calls = (0..3).flat_map(|id| [order(id, stock(9, done())), read_stock(8, order(id, done()))]);
+    let expected = "nested locks can deadlock: `order` holds `order:*` while `stock` waits for `stock:*`, and `read_stock` holds \
+                    `stock:*` while `order` waits for `order:*`; take the locks in one call with `keys = [..]`";
+    let found = warnings(calls).await;
+    assert!(matches!(&found[..], [only] if only.starts_with(expected)), "{found:?}");
+}
+
+#[tokio::test]
+async fn cycles_of_any_length_are_found() {
+    let three = [order(1, stock(1, done())), stock(1, user(1, done())), user(1, order(1, done()))];
+    let found = warnings(three).await;
+    assert!(matches!(&found[..], [only] if only.matches(" holds ").count() == 3), "{found:?}");
+    assert_eq!(warnings([order(1, order(2, done()))]).await.len(), 1);
+    for calls in [[both(1, done()), stock(2, order(2, done()))], [stock(2, order(2, done())), both(1, done())]] {
+        let found = warnings(calls).await;
+        assert!(matches!(&found[..], [only] if only.contains("`both` takes `order:*` before `stock:*`")), "{found:?}");
+    }
+}
+
+#[tokio::test]
+async fn consistent_nesting_and_keys_never_warn() {
+    let calls = [
+        order(1, stock(1, user(1, done()))),
+        order(2, user(2, done())),
+        // Reentrant calls wait for nothing, and neither does one without `wait`.
+        order(1, stock(1, order(1, done()))),
+        both(1, stock(1, order(1, done()))),
+        order(1, both(1, done())),
+        stock(1, try_order(1, done())),
+        varying(1, done()),
+        varying(9, done()),
+    ];
+    assert_eq!(warnings(calls).await, [""; 0]);
+}
+
+#[tokio::test]
+async fn the_log_has_the_warning_once() {
+    listen();
+    warnings((1..4).map(|id| logged(id, logged(0, done())))).await;
+    assert_eq!(seen_with(Level::WARN, "holds `logged:*`").len(), 1);
+}
+
+#[tokio::test]
+async fn busy_names_the_keys_that_its_task_holds() {
+    let locks = LockManager::in_memory();
+    let _holder = locks.lock("order:1").acquire().await.unwrap();
+    let error = locks.scope(user(2, stock(7, try_order(1, done())))).await.unwrap_err();
+    assert!(matches!(&error, LockError::Busy { held, .. } if **held == ["user:2", "stock:7"]), "{error}");
+    assert!(error.to_string().contains("while this task holds `user:2`, `stock:7`; if the holder waits"), "{error}");
+    assert!(!locks.scope(try_order(1, done())).await.unwrap_err().to_string().contains("deadlock"));
+}
