@@ -8,9 +8,9 @@ use std::any::type_name;
 
 pub use std::boxed::Box;
 
+pub use core::format_args;
 pub use core::option::Option;
 pub use core::time::Duration;
-pub use core::format_args;
 
 pub use crate::key::Keys;
 pub use crate::key::{Key, KeyBuilder, KeyPart};

@@ -79,6 +79,8 @@ mod error;
 mod finding;
 mod forward;
 mod lock;
+#[cfg(any(test, all(unix, feature = "file")))]
+mod owned;
 mod simple;
 mod status;
 
@@ -94,6 +96,8 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
+#[cfg(any(test, all(unix, feature = "file")))]
+pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};
 pub(crate) use self::status::paged;
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};

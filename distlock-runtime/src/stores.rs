@@ -1,6 +1,9 @@
 //! What keeps locks.
 
 pub(crate) mod memory;
+#[cfg(all(unix, feature = "file"))]
+mod file;
+mod record;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
 pub(crate) mod redis;

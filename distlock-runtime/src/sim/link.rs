@@ -1,6 +1,6 @@
-use std::collections::BTreeMap;
 pub(super) mod batches;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
@@ -13,7 +13,7 @@ use self::batches::{Batches, Kind};
 use super::Process;
 use crate::FencingToken;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, Released, Renewed, Save, Shard, Store, StoreError,
+    Acquired, Answer, Boxed, Lock, LockStatus, OnWaitEvent, OwnedLock, Released, Renewed, Shard, Store, StoreError,
     Unsupported, WaitEvent,
 };
 use crate::stores::MemoryStore;
@@ -53,30 +53,6 @@ pub(super) struct Server {
     cut: Mutex<Option<Instant>>,
     /// How many requests for each token are on their way.
     on_their_way: Mutex<BTreeMap<String, usize>>,
-}
-
-/// What a request keeps of a lock.
-#[derive(Clone)]
-pub(super) struct OwnedLock {
-    key: String,
-    token: String,
-    owner: String,
-    /// What to save, and for how long.
-    result: Option<(String, Duration, bool)>,
-    lock: Lock<'static>,
-}
-
-impl OwnedLock {
-    fn new(lock: &Lock<'_>) -> OwnedLock {
-        let (key, token, owner) = (lock.key.to_owned(), lock.token.to_owned(), lock.owner.to_owned());
-        let result = lock.save.map(|save| (save.result.to_owned(), save.keep, save.late));
-        OwnedLock { key, token, owner, result, lock: Lock { key: "", token: "", owner: "", save: None, ..*lock } }
-    }
-
-    pub(super) fn get(&self) -> Lock<'_> {
-        let save = self.result.as_ref().map(|(result, keep, late)| Save { result, keep: *keep, late: *late });
-        Lock { key: &self.key, token: &self.token, owner: &self.owner, save, ..self.lock }
-    }
 }
 
 pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
@@ -160,17 +136,17 @@ impl Link {
         locks: Vec<OwnedLock>,
         request: impl FnOnce(&Server, Vec<Lock<'_>>) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
-        let timeout = locks[0].lock.timeout;
+        let timeout = locks[0].get().timeout;
         for lock in &locks {
-            self.server.count(&lock.token, |count| count + 1);
+            self.server.count(lock.get().token, |count| count + 1);
         }
         let flaw = self.flaw;
         self.ask_in_batch(Kind::Acquisitions, timeout, move |server| {
             let short =
-                |lock: &OwnedLock| if flaw == Some(Flaw::ShortLease) { lock.lock.ttl / 2 } else { lock.lock.ttl };
+                |lock: &OwnedLock| if flaw == Some(Flaw::ShortLease) { lock.get().ttl / 2 } else { lock.get().ttl };
             let done = request(server, locks.iter().map(|lock| Lock { ttl: short(lock), ..lock.get() }).collect());
             for lock in &locks {
-                server.count(&lock.token, |count| count - 1);
+                server.count(lock.get().token, |count| count - 1);
             }
             done
         })
@@ -277,15 +253,15 @@ impl Store for Link {
                 }
                 let released = Mutex::new(None);
                 let answer = |_, answer: Result<Released, StoreError>| *released.lock().unwrap() = answer.ok();
-                let anybody = server.locks.holders(&lock.key).pop();
+                let anybody = server.locks.holders(lock.get().key).pop();
                 if let (Some(Flaw::SavesForAnybody), Some(token)) = (flaw, &anybody) {
                     server.step(|store| now(store.renew(&[Lock { token, ..lock.get() }], &|_, _| ())));
                 }
                 let anybody = anybody.filter(|_| flaw == Some(Flaw::ReleasesAnybody));
-                let token = anybody.as_deref().unwrap_or(&lock.token);
+                let token = anybody.as_deref().unwrap_or(lock.get().token);
                 server.step(|store| now(store.release(&[Lock { token, ..lock.get() }], &answer)));
                 let released = released.into_inner().unwrap().unwrap();
-                Released { settled: !server.on_their_way.lock().unwrap().contains_key(&lock.token), ..released }
+                Released { settled: !server.on_their_way.lock().unwrap().contains_key(lock.get().token), ..released }
             };
             let (all, timeout) = (owned(locks), locks[0].timeout);
             let answers = self.ask_in_batch(Kind::Releases, timeout, move |server| {

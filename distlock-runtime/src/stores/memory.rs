@@ -1,18 +1,17 @@
 //! Locks in the memory of this process.
 
-mod locks;
-
+use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 
-use self::locks::{Locks, Wakers};
+use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
-use crate::clock::Time;
+use crate::clock::{Time, unix_micros};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
     StoreError, Unsupported, WaitEvent, each, paged,
@@ -22,7 +21,18 @@ use crate::sync::Mutex;
 /// Keeps locks in the memory of this process, for tests and first steps. It excludes nobody in another process.
 #[derive(Default)]
 pub struct MemoryStore {
-    locks: Mutex<Locks>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    records: HashMap<String, Record>,
+    /// By token. Each belongs to its waiting future: to drop a waker may drop a whole task, which must not happen under the mutex.
+    wakers: HashMap<String, Weak<AtomicWaker>>,
+    /// How many records and wakers there may be before the old ones are removed.
+    room: usize,
+    /// One counter for all keys, so that no record has to stay for it.
+    last_token: u64,
 }
 
 impl MemoryStore {
@@ -35,17 +45,18 @@ impl MemoryStore {
     /// The tokens of those who hold a lock.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn holders(&self, key: &str) -> Vec<String> {
-        self.step(|all, now| (all.holders(key, now), Wakers::new()))
+        self.step_of_one(key, |record, _| record.holders.iter().map(|holder| holder.token.clone()).collect())
     }
 
     /// Looks at a lock whenever this is polled, until it's granted or has a saved result. distlock polls at least twice a second, so the
     /// end of a holder's lease needs no timer.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
+        self.state.lock().wakers.insert(lock.token.to_owned(), Arc::downgrade(&waker));
         poll_fn(|context| {
             waker.register(context.waker());
             report(WaitEvent::Asking);
-            match self.step(|all, now| all.wait(&lock, &waker, now)) {
+            match self.step_of_one(lock.key, |record, now| record.wait(&lock, Duration::ZERO, now)) {
                 Acquired::Refused(refusal) => {
                     report(WaitEvent::Refused(&refusal));
                     Poll::Pending
@@ -56,17 +67,45 @@ impl MemoryStore {
         .await
     }
 
-    /// Does one step, which nobody else sees half done. Then it wakes those who wait for that.
-    fn step<T>(&self, step: impl FnOnce(&mut Locks, Time) -> (T, Wakers)) -> T {
-        // No step panics, so a poisoned mutex still holds sound locks.
-        let mut locks = self.locks.lock();
-        let (done, wakers) = step(&mut locks, Time::now());
-        drop(locks);
-        // A waker runs code of the application.
-        for waker in wakers {
-            waker.wake();
+    fn step_of_one<T>(&self, key: &str, rule: impl FnOnce(&mut Record, Now) -> T) -> T {
+        self.step(&[key], [Record::default()], |[record], now| rule(record, now))
+    }
+
+    /// Applies a rule, which nobody else sees half done. Then it wakes those who wait for that. `records` has room for each key's.
+    fn step<R: AsMut<[Record]>, T>(&self, keys: &[&str], mut records: R, rule: impl FnOnce(&mut R, Now) -> T) -> T {
+        let mut state = self.state.lock();
+        let now = Now { time: Time::now(), unix_micros: unix_micros() };
+        let mut results = Vec::new();
+        for (key, record) in keys.iter().zip(records.as_mut()) {
+            *record = Record { last_token: state.last_token, ..state.records.remove(*key).unwrap_or_default() };
+            record.prune(now);
+            results.push(record.result.as_ref().map(|saved| saved.until));
         }
-        done
+        let answer = rule(&mut records, now);
+        let mut due = Vec::new();
+        for ((key, record), result) in keys.iter().zip(records.as_mut()).zip(results) {
+            let has_new_result = record.result.as_ref().map(|saved| saved.until) > result;
+            due.extend(record.due_waiters(has_new_result).filter_map(|token| state.wakers.get(token)?.upgrade()));
+            state.last_token = record.last_token;
+            if record.end() > now.time {
+                state.records.insert((*key).to_owned(), std::mem::take(record));
+            }
+        }
+        state.sweep(now);
+        drop(state);
+        // A waker runs code of the application.
+        due.iter().for_each(|waker| waker.wake());
+        answer
+    }
+}
+
+impl State {
+    fn sweep(&mut self, now: Now) {
+        if self.records.len() + self.wakers.len() > self.room {
+            self.records.retain(|_, record| record.end() > now.time);
+            self.wakers.retain(|_, waker| waker.strong_count() > 0);
+            self.room = 2 * (self.records.len() + self.wakers.len()) + 64;
+        }
     }
 }
 
@@ -82,7 +121,11 @@ impl Store for MemoryStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.acquire(locks, now), Wakers::new()))) })
+        Box::pin(async move {
+            let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
+            Ok(self
+                .step(&keys, vec![Record::default(); keys.len()], |records, now| rules::acquire(records, locks, now)))
+        })
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
@@ -90,44 +133,46 @@ impl Store for MemoryStore {
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        each(locks, answer, move |lock| async move {
-            let held = self.step(|all, now| all.renew(lock, now))?;
-            Ok(if held { Renewed::Extended } else { Renewed::Lost })
-        })
+        each(
+            locks,
+            answer,
+            move |lock| async move { self.step_of_one(lock.key, |record, now| record.renew(lock, now)) },
+        )
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         each(locks, answer, move |lock| async move {
-            let held = self.step(|all, now| all.release(lock, now));
-            Ok(Released { held, settled: true })
+            Ok(Released { held: self.step_of_one(lock.key, |record, now| record.release(lock, now)), settled: true })
         })
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.fencing_token_if_held(&lock, now), Wakers::new()))) })
+        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.fencing_token(&lock, now))) })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.result(lock.key, now), Wakers::new()))) })
+        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result())) })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.forget(lock.key, now), Wakers::new()))) })
+        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result.take().is_some())) })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.status(lock.key, now), Wakers::new()))) })
+        Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.status(lock.key, now))) })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a> {
         paged((), move |()| async move {
-            let keys = self.step(|all, _| (all.keys(prefix), Wakers::new()));
-            Ok((keys.iter().map(|key| self.step(|all, now| (all.status(key, now), Wakers::new()))).collect(), None))
+            let keys: Vec<_> =
+                self.state.lock().records.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
+            let all = keys.iter().map(|key| self.step_of_one(key, |record, now| record.status(key, now)));
+            Ok((all.filter(LockStatus::is_held).collect(), None))
         })
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(async move { Ok(self.step(|all, now| (all.revoke(lock.key, now), Wakers::new()))) })
+        Box::pin(async move { Ok(self.step_of_one(lock.key, Record::revoke)) })
     }
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {

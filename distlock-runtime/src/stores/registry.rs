@@ -31,12 +31,19 @@ macro_rules! with_feature {
 }
 
 static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
-    let built_in: [(&[&str], Open); 6] = [
+    let built_in: [(&[&str], Open); 7] = [
         (redis::SCHEMES, Arc::new(redis::open)),
         (&["postgres", "postgresql"], Arc::new(with_feature!("postgres", postgres))),
         (&["etcd", "etcds"], Arc::new(with_feature!("etcd", etcd))),
         (&["zookeeper", "zookeepers"], Arc::new(with_feature!("zookeeper", zookeeper))),
         (&["kubernetes"], Arc::new(with_feature!("kubernetes", kubernetes))),
+        #[cfg(unix)]
+        (&["file"], Arc::new(with_feature!("file", file))),
+        #[cfg(not(unix))]
+        (
+            &["file"],
+            Arc::new(|_| Err(invalid("url", "`file://` is only for Unix; use a server, or `memory://` in tests"))),
+        ),
         (&["memory"], Arc::new(open_memory)),
     ];
     let all =

@@ -8,7 +8,8 @@ use tokio::time::{sleep, timeout};
 use super::*;
 use crate::MemoryStore;
 use crate::sim::here;
-use crate::sim::link::{OwnedLock, look, now, owned};
+use crate::sim::link::{look, now, owned};
+use crate::store::OwnedLock;
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };

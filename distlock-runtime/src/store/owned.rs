@@ -1,0 +1,29 @@
+//! A lock that outlives its request.
+
+use std::time::Duration;
+
+use super::{Lock, Save};
+
+/// What a request keeps of a lock.
+#[derive(Clone)]
+pub(crate) struct OwnedLock {
+    key: String,
+    token: String,
+    owner: String,
+    /// What to save, and for how long.
+    result: Option<(String, Duration, bool)>,
+    lock: Lock<'static>,
+}
+
+impl OwnedLock {
+    pub(crate) fn new(lock: &Lock<'_>) -> OwnedLock {
+        let (key, token, owner) = (lock.key.to_owned(), lock.token.to_owned(), lock.owner.to_owned());
+        let result = lock.save.map(|save| (save.result.to_owned(), save.keep, save.late));
+        OwnedLock { key, token, owner, result, lock: Lock { key: "", token: "", owner: "", save: None, ..*lock } }
+    }
+
+    pub(crate) fn get(&self) -> Lock<'_> {
+        let save = self.result.as_ref().map(|(result, keep, late)| Save { result, keep: *keep, late: *late });
+        Lock { key: &self.key, token: &self.token, owner: &self.owner, save, ..self.lock }
+    }
+}

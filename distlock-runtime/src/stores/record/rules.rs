@@ -1,0 +1,273 @@
+//! The rules by which callers get a lock, without a clock, I/O or waiting.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::FencingToken;
+use crate::clock::{Time, from_unix_millis};
+use crate::store::{
+    Acquired, Grant, Holder, Lock, LockMode, LockStatus, Refusal, Renewed, Save, SavedResult, StoreError, Waiter,
+};
+use crate::stores::wait::pace::waiter_timeout;
+
+/// A caller that tries again after a pause keeps its position in the queue for at most this time.
+const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
+
+/// A caller that tries again may be later than it said by this much.
+const DELAY: Duration = Duration::from_millis(250);
+
+/// The store's clocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Now {
+    /// Leases and results end by this one.
+    pub(crate) time: Time,
+    /// Fencing tokens are at least this, so they rise also after a record was deleted.
+    pub(crate) unix_micros: u64,
+}
+
+/// All that a store knows of one key. Callers stand in the order in which they came.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) holders: Vec<Caller>,
+    pub(crate) queue: Vec<Caller>,
+    pub(crate) result: Option<Saved>,
+    /// 0 if there was none.
+    pub(crate) last_token: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Caller {
+    pub(crate) role: Role,
+    pub(crate) mode: LockMode,
+    /// When a holder's lease ends, or a position in the queue.
+    pub(crate) until: Time,
+    /// In milliseconds since 1970.
+    pub(crate) since: u64,
+    pub(crate) token: String,
+    pub(crate) owner: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Holds,
+    /// It holds the lock, and can't renew it.
+    Revoked,
+    Waits,
+    /// It pauses between two attempts.
+    Reserves,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Saved {
+    pub(crate) text: Arc<str>,
+    pub(crate) until: Time,
+}
+
+/// Acquires all locks or none. Each lock has the record at its own index.
+pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
+    let pairs = || records.iter().zip(locks);
+    let done = pairs().find_map(|(record, lock)| record.done(lock));
+    let refused = || {
+        pairs().enumerate().find_map(|(index, (record, lock))| Some(Refusal { index, ..record.refusal(lock, now)? }))
+    };
+    let Some(answer) = done.or_else(|| refused().map(Acquired::Refused)) else { return grant(records, locks, now) };
+    let is_shared = |Refusal { index, .. }: &Refusal| {
+        pairs().nth(*index).is_some_and(|(record, lock)| record.is_shared_by_others(lock))
+    };
+    // Those who share a lock may come and go without end, so the caller might never find it free.
+    let reserves = matches!(&answer, Acquired::Refused(refusal) if is_shared(refusal));
+    for (record, lock) in records.iter_mut().zip(locks) {
+        if locks.len() > 1 {
+            // Records are written one by one, so an earlier try may have got this far.
+            record.holders.retain(|holder| holder.token != lock.token);
+        }
+        match lock.next_try.filter(|_| reserves) {
+            Some(pause) => keep(&mut record.queue, Role::Reserves, lock, pause.min(LONGEST_RESERVATION) + DELAY, now),
+            None if reserves => record.queue.retain(|waiting| waiting.token != lock.token),
+            None => {}
+        }
+    }
+    answer
+}
+
+fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
+    let mut grant = Grant::default();
+    for (record, lock) in records.iter_mut().zip(locks) {
+        record.queue.retain(|waiting| waiting.token != lock.token);
+        keep(&mut record.holders, Role::Holds, lock, lock.ttl, now);
+        grant.contended |= !record.queue.is_empty();
+    }
+    if locks.iter().any(|lock| lock.fenced) {
+        grant.fencing_token = issue_token(records, now);
+    }
+    Acquired::Granted(grant)
+}
+
+fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
+    let token =
+        records.iter().map(|record| record.last_token.saturating_add(FencingToken::STEP)).max()?.max(now.unix_micros);
+    records.iter_mut().for_each(|record| record.last_token = token);
+    FencingToken::new(token)
+}
+
+impl Record {
+    /// Removes what has expired. Each step begins with this.
+    pub(crate) fn prune(&mut self, now: Now) {
+        self.holders.retain(|holder| holder.until > now.time);
+        self.queue.retain(|waiting| waiting.until > now.time);
+        self.result.take_if(|saved| saved.until <= now.time);
+    }
+
+    /// When nothing is left but the last fencing token.
+    pub(crate) fn end(&self) -> Time {
+        let callers = self.holders.iter().chain(&self.queue).map(|caller| caller.until);
+        callers.chain(self.result.as_ref().map(|saved| saved.until)).max().unwrap_or_default()
+    }
+
+    /// Grants the lock to a waiter if it is next. Otherwise, the waiter keeps its position. A position that was extended less than `slack`
+    /// ago stays as it is, so that most polls write nothing.
+    pub(crate) fn wait(&mut self, lock: &Lock<'_>, slack: Duration, now: Now) -> Acquired {
+        if let Some(done) = self.done(lock) {
+            self.remove(lock);
+            return done;
+        }
+        let fresh = now.time.saturating_add(waiter_timeout(lock)).saturating_sub(slack);
+        if !self.queue.iter().any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh) {
+            keep(&mut self.queue, Role::Waits, lock, waiter_timeout(lock), now);
+        }
+        match self.refusal(lock, now) {
+            Some(refusal) => Acquired::Refused(refusal),
+            None => grant(std::slice::from_mut(self), &[*lock], now),
+        }
+    }
+
+    pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
+        match self.holder(lock).map(|holder| holder.role) {
+            Some(Role::Holds) => keep(&mut self.holders, Role::Holds, lock, lock.ttl, now),
+            Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
+            _ => {}
+        }
+        Ok(if self.save(lock, now) { Renewed::Extended } else { Renewed::Lost })
+    }
+
+    /// Returns whether the lock was still held.
+    pub(crate) fn release(&mut self, lock: &Lock<'_>, now: Now) -> bool {
+        let held = self.save(lock, now);
+        self.remove(lock);
+        held
+    }
+
+    pub(crate) fn fencing_token(&mut self, lock: &Lock<'_>, now: Now) -> Option<FencingToken> {
+        self.holder(lock)?;
+        issue_token(std::slice::from_mut(self), now)
+    }
+
+    pub(crate) fn result(&self) -> Option<String> {
+        self.result.as_ref().map(|saved| saved.text.to_string())
+    }
+
+    pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
+        self.holders.iter_mut().for_each(|holder| holder.role = Role::Revoked);
+        self.status("", now).holders
+    }
+
+    pub(crate) fn status(&self, key: &str, now: Now) -> LockStatus {
+        let holder = |caller: &Caller| Holder {
+            token: Some(caller.token.clone()),
+            since: from_unix_millis(caller.since),
+            remaining: Some(caller.until.saturating_since(now.time)),
+            is_revoked: caller.role == Role::Revoked,
+            ..Holder::new(&caller.owner, caller.mode)
+        };
+        let waiters = self.queue.iter().filter(|caller| caller.role == Role::Waits);
+        LockStatus {
+            holders: self.holders.iter().map(holder).collect(),
+            waiters: waiters.map(|caller| Waiter::new(&caller.owner, caller.mode)).collect(),
+            result: self
+                .result
+                .as_ref()
+                .map(|saved| SavedResult::lasting(Some(saved.until.saturating_since(now.time)))),
+            ..LockStatus::new(key)
+        }
+    }
+
+    /// The tokens of the waiters that should ask now: all after a new result, and else the first if there is room for it. So readers wake
+    /// each other.
+    pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
+        let first = usize::from(self.queue.first().is_some_and(|first| self.has_room_for(first.mode)));
+        self.queue.iter().take(if has_new_result { usize::MAX } else { first }).map(|waiting| waiting.token.as_str())
+    }
+
+    fn holder(&self, lock: &Lock<'_>) -> Option<&Caller> {
+        self.holders.iter().find(|holder| holder.token == lock.token)
+    }
+
+    fn done(&self, lock: &Lock<'_>) -> Option<Acquired> {
+        lock.idempotent.then(|| self.result()).flatten().map(Acquired::Done)
+    }
+
+    fn remove(&mut self, lock: &Lock<'_>) {
+        self.holders.retain(|holder| holder.token != lock.token);
+        self.queue.retain(|waiting| waiting.token != lock.token);
+    }
+
+    /// Saves the result of a call, if it has one. Returns whether the lock is held, or was when the result was saved.
+    fn save(&mut self, lock: &Lock<'_>, now: Now) -> bool {
+        let held = self.holder(lock).is_some();
+        let Some(Save { result, keep, late }) = lock.save else { return held };
+        if held || late && self.result.is_none() && self.holders.is_empty() {
+            self.result = Some(Saved { text: result.into(), until: now.time.saturating_add(keep) });
+            return true;
+        }
+        self.result.as_ref().is_some_and(|saved| *saved.text == *result)
+    }
+
+    fn is_shared_by_others(&self, lock: &Lock<'_>) -> bool {
+        self.holders.iter().any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode))
+    }
+
+    fn has_room_for(&self, mode: LockMode) -> bool {
+        let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
+        modes.all(|other| other.is_like(mode) && self.holders.len() < other.most_holders())
+    }
+
+    /// Who keeps a caller from the lock: its holders, or the first in the queue.
+    fn refusal(&self, lock: &Lock<'_>, now: Now) -> Option<Refusal> {
+        if self.holder(lock).is_some() {
+            return None;
+        }
+        if self.has_room_for(lock.mode) {
+            let first = self.queue.first().filter(|first| first.token != lock.token)?;
+            return Some(Refusal::by(
+                format!("{}, which waits for it", first.owner),
+                first.until.saturating_since(now.time),
+            ));
+        }
+        // One permit is enough for the next caller. A writer needs all readers to leave.
+        let alike = self.holders.iter().all(|holder| holder.mode.is_like(lock.mode));
+        let by_end = |holder: &&Caller| holder.until;
+        let holders = self.holders.iter();
+        let holder = if alike { holders.min_by_key(by_end) } else { holders.max_by_key(by_end) }?;
+        Some(Refusal::by_several(&holder.owner, self.holders.len() - 1, holder.until.saturating_since(now.time)))
+    }
+}
+
+/// Adds a caller, or gives a known one more time in its position. A revoked one stays revoked.
+fn keep(callers: &mut Vec<Caller>, role: Role, lock: &Lock<'_>, time: Duration, now: Now) {
+    let until = now.time.saturating_add(time);
+    if let Some(known) = callers.iter_mut().find(|known| known.token == lock.token) {
+        known.role = if known.role == Role::Revoked { Role::Revoked } else { role };
+        known.mode = lock.mode;
+        known.until = until;
+    } else {
+        let since = now.unix_micros / 1_000;
+        callers.push(Caller {
+            role,
+            mode: lock.mode,
+            until,
+            since,
+            token: lock.token.into(),
+            owner: lock.owner.into(),
+        });
+    }
+}

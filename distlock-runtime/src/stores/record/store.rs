@@ -1,0 +1,219 @@
+//! The trait `Store` over any [`Backend`].
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::backend::{Backend, Page, Reply, Wanted};
+use super::rules::{self, Now, Record};
+use super::step::Steps;
+use crate::store::{
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock, Pages, Released, Renewed,
+    Shard, Store, StoreError, Unsupported, paged,
+};
+use crate::stores::wait::pace::waiter_timeout;
+use crate::stores::wait::waiters;
+use crate::task::IoThread;
+use crate::{FencingToken, LockError};
+
+const MAX_IN_FLIGHT: usize = 64;
+
+/// The pause between two pages of a search for expired records.
+const SWEEP_PAUSE: Duration = Duration::from_secs(2);
+
+/// The timeout of requests that have no caller with one of its own.
+const LONG: Duration = Duration::from_secs(30);
+
+pub(crate) struct RecordStore<B> {
+    steps: Arc<Steps<B>>,
+    connect_timeout: Duration,
+    thread: IoThread,
+}
+
+impl<B: Backend> RecordStore<B> {
+    pub(crate) fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
+        let thread = IoThread::start("distlock-records").map_err(|error| LockError::no_thread("the store", &error))?;
+        Ok(RecordStore { steps: Arc::new(Steps::new(backend)), connect_timeout, thread })
+    }
+
+    async fn on_thread<T: Send + 'static, F: Future<Output = Reply<T>> + Send + 'static>(
+        &self,
+        time: Duration,
+        work: impl FnOnce(Arc<Steps<B>>) -> F,
+    ) -> Reply<T> {
+        let work = work(self.steps.clone());
+        match self.thread.runtime.spawn(async move { timeout(time, work).await }).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_)) => Err(StoreError::unanswered(format!("{self:?} did not answer within {time:?}"))),
+            Err(_) => Err(StoreError::unanswered("the store's thread has ended")),
+        }
+    }
+
+    async fn step<T: Send + 'static>(
+        &self,
+        locks: &[Lock<'_>],
+        rule: impl Fn(&mut [Record], &[Lock<'_>], Now) -> T + Send + Sync + 'static,
+    ) -> Reply<T> {
+        let time = locks.first().map_or(LONG, |lock| lock.timeout);
+        let locks: Vec<_> = locks.iter().map(OwnedLock::new).collect();
+        let (caller, _is_here) = oneshot::channel::<()>();
+        self.on_thread(time, |steps| async move {
+            let locks: Vec<_> = locks.iter().map(OwnedLock::get).collect();
+            let deadline = Instant::now() + time.min(LONG);
+            steps.run(&locks, deadline, || caller.is_closed(), |records, now| rule(records, &locks, now)).await
+        })
+        .await
+    }
+
+    async fn step_of_one<T: Send + 'static>(
+        &self,
+        lock: Lock<'_>,
+        rule: fn(&mut Record, &Lock<'_>, Now) -> T,
+    ) -> Reply<T> {
+        let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
+            Some(rule(records.first_mut()?, locks.first()?, now))
+        };
+        self.step(&[lock], first).await?.ok_or_else(|| StoreError::permanent("a step has lost its record"))
+    }
+
+    fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
+        locks: &'a [Lock<'a>],
+        answer: Answer<'a, T>,
+        one: impl Fn(Lock<'a>) -> F + Send + 'a,
+    ) -> Boxed<'a, ()> {
+        let answered = move |(index, lock): (usize, &Lock<'a>)| {
+            let reply = one(*lock);
+            async move { answer(index, reply.await) }
+        };
+        Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, answered))
+    }
+
+    async fn keys(&self, wanted: Wanted, from: Option<B::Cursor>, time: Duration) -> Reply<Page<B::Cursor>> {
+        self.on_thread(time, |steps| async move { steps.backend.keys(wanted, from).await }).await
+    }
+
+    /// Any step deletes a record that has expired.
+    async fn sweep(&self, from: Option<B::Cursor>) -> Reply<Option<B::Cursor>> {
+        let (keys, next) = self.keys(Wanted::Expired, from, LONG).await?;
+        for key in keys {
+            if let Err(error) = self.step_of_one(Lock::new(&key, "", Duration::ZERO), |_, _, _| ()).await {
+                debug!(target: "distlock", %error, "an expired record was not deleted");
+            }
+        }
+        Ok(next)
+    }
+}
+
+impl<B: Backend> fmt::Debug for RecordStore<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.steps.backend.fmt(f)
+    }
+}
+
+impl<B: Backend> Store for RecordStore<B> {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn connect(&self) -> Boxed<'_, Reply<()>> {
+        Box::pin(self.on_thread(self.connect_timeout, |steps| async move { steps.backend.connect(false).await }))
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<()>> {
+        Box::pin(self.on_thread(lock.timeout, |steps| async move { steps.backend.connect(true).await }))
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Reply<Acquired>> {
+        Box::pin(self.step(locks, rules::acquire))
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Reply<Acquired>>> {
+        let ask = move || {
+            self.step_of_one(lock, |record, lock, now| match record.wait(lock, waiter_timeout(lock) / 4, now) {
+                Acquired::Granted(grant) => waiters::Reply::Granted(grant),
+                Acquired::Done(result) => waiters::Reply::Done(result),
+                Acquired::Refused(refusal) => {
+                    let ahead = record.queue.iter().position(|waiting| waiting.token == lock.token);
+                    waiters::Reply::Refused { refusal, ahead: ahead.and_then(|ahead| ahead.try_into().ok()) }
+                }
+            })
+        };
+        Some(Box::pin(async move { self.steps.waiters.ask_until_granted(&lock, ask, report).await }))
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Self::for_each(locks, answer, move |lock| async move { self.step_of_one(lock, Record::renew).await? })
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Self::for_each(locks, answer, move |lock| async move {
+            let held = self.step_of_one(lock, Record::release).await?;
+            Ok(Released { held, settled: held || !self.steps.is_in_doubt() })
+        })
+    }
+
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Option<FencingToken>>> {
+        Box::pin(self.step_of_one(lock, Record::fencing_token))
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Option<String>>> {
+        Box::pin(self.step_of_one(lock, |record, _, _| record.result()))
+    }
+
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<bool>> {
+        Box::pin(self.step_of_one(lock, |record, _, _| record.result.take().is_some()))
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<LockStatus>> {
+        Box::pin(self.step_of_one(lock, |record, lock, now| record.status(lock.key, now)))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        paged(None, move |from| async move {
+            let (mut keys, next) = self.keys(Wanted::Held, from, timeout).await?;
+            keys.retain(|key| key.starts_with(prefix));
+            let mut page = Vec::new();
+            for keys in keys.chunks(MAX_IN_FLIGHT / 4) {
+                let status = |key| self.status(Lock { timeout, ..Lock::new(key, "", Duration::ZERO) });
+                page.extend(
+                    try_join_all(keys.iter().map(|key| status(key))).await?.into_iter().filter(LockStatus::is_held),
+                );
+            }
+            Ok((page, next.map(Some)))
+        })
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Vec<Holder>>> {
+        Box::pin(self.step_of_one(lock, |record, _, now| record.revoke(now)))
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(async move {
+            let findings = self.on_thread(timeout, |steps| async move { Ok(steps.backend.diagnose().await) }).await;
+            findings.unwrap_or_else(|error| vec![Finding::error("connection", error.to_string(), "check the store")])
+        })
+    }
+
+    fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
+        Box::pin(async {
+            let mut from = None;
+            loop {
+                from = self.sweep(from).await.unwrap_or_else(|error| {
+                    debug!(target: "distlock", %error, "expired records were not searched for");
+                    None
+                });
+                sleep(SWEEP_PAUSE).await;
+            }
+        })
+    }
+}
