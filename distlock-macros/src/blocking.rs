@@ -1,6 +1,7 @@
 //! `blocking`: a synchronous function has to say so, or a forgotten `async` would block a worker thread.
 
-use syn::Expr;
+use quote::ToTokens;
+use syn::{Expr, ReturnType};
 
 use crate::args::{Args, Slot};
 use crate::function::Function;
@@ -10,6 +11,13 @@ use crate::words::{self, Word};
 pub(crate) fn check(args: &mut Args, function: &Function) {
     let name = &function.sig.ident;
     match (&args.blocking, function.shape) {
+        (Slot::Empty, Shape::Blocking) if seems_future(&function.sig.output) => {
+            let message = format!(
+                "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
+                 `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`"
+            );
+            args.mistakes.under(&function.sig.fn_token, message);
+        }
         (Slot::Empty, Shape::Blocking) => {
             let message = format!(
                 "only an `async fn` can wait for a lock without blocking; write `async fn {name}`, or add `blocking` to the \
@@ -41,5 +49,31 @@ fn cannot_be_stopped(args: &mut Args) {
         let message = "nothing can stop a `blocking` function; remove `on_lost`, add `lease = lease`, and call `lease.ensure_held()?` \
                        between its steps";
         args.mistakes.under(&on_lost.value, message);
+    }
+}
+
+/// Whether the type looks like a future, but like none that is known.
+fn seems_future(output: &ReturnType) -> bool {
+    let text = output.to_token_stream().to_string();
+    ["Fut", "Pin <", "Ready <", "JoinHandle <"].iter().any(|part| text.contains(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use quote::quote;
+
+    #[test]
+    fn futures_that_are_not_known_are_refused_with_what_to_do() {
+        let types = [
+            quote!(Pin<&'static mut dyn Future<Output = ()>>),
+            quote!(FutureOf<u8>),
+            quote!(std::future::Ready<u8>),
+            quote!(JoinHandle<()>),
+            quote!(Box<dyn Future<Output = u8> + Unpin>),
+        ];
+        for ty in types {
+            let message = crate::attribute(quote!(key = "k"), quote!(fn f() -> #ty {})).to_string();
+            assert!(message.contains("say so in its return type"), "`{ty}`: {message}");
+        }
     }
 }

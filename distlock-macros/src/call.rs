@@ -31,7 +31,7 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     let name = function.name().to_string();
     let manager = manager(spec);
     let key = keys(spec);
-    let classes = spec.keys.each().iter().map(class);
+    let classes = classes(&spec.keys);
     let (late_options, options) = options(spec);
     let here = spec.is_idempotent().then(|| quote_spanned!(mixed=> .in_function(|| ())));
     let result_name = spec.name.as_ref().map(|name| quote_spanned!(mixed=> .name(#name)));
@@ -57,9 +57,23 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
     quote_spanned!(mixed=> let #mutable __distlock_call = #call;)
 }
 
-fn class(key: &Key) -> String {
-    let Key::Template(pieces) = key else { return String::new() };
-    pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" }).collect()
+/// The kinds of the keys, for the lock order. Without literal text, nothing shows that two functions lock the same kind.
+fn classes(keys: &Keys) -> Vec<TokenStream> {
+    let unique = |text: String| quote_spanned!(Span::mixed_site()=> ::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()));
+    let class = |key: &Key| match key {
+        Key::Template(pieces) => match &pieces[..] {
+            [Piece::Placeholder(only)] => unique(only.shown.clone()),
+            _ => {
+                let text = pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" });
+                text.collect::<String>().into_token_stream()
+            }
+        },
+        Key::Expression(expr) => unique(expr.to_token_stream().to_string()),
+    };
+    match keys {
+        Keys::Expression(expr) => vec![unique(expr.to_token_stream().to_string())],
+        keys => keys.each().iter().map(class).collect(),
+    }
 }
 
 // Input:

@@ -4,9 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, TokenStreamExt, quote};
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
-use syn::{
-    AttrStyle, Attribute, Error, FnArg, LitStr, Meta, Pat, ReturnType, Signature, Token, Visibility, braced, token,
-};
+use syn::{AttrStyle, Attribute, Error, FnArg, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token};
 
 use crate::hygiene;
 use crate::params;
@@ -180,19 +178,11 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
         );
         return Err(Error::new_spanned(abi, message));
     }
-    let shape = Shape::of(sig);
-    if shape == Shape::Blocking && seems_future(&sig.output) {
-        let message = format!(
-            "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
-             `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`"
-        );
-        return Err(Error::new_spanned(sig.fn_token, message));
-    }
     if rest.peek(Token![;]) {
         let message = format!("`{name}` has no body to lock; put the attribute on its implementations");
         return Err(Error::new_spanned(sig.fn_token, message));
     }
-    Ok(shape)
+    Ok(Shape::of(sig))
 }
 
 /// What to say of an item that `#[automock]` of mockall has made for a method, and has given the method's attributes.
@@ -204,17 +194,6 @@ pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
                        mock with `mockall::mock!`";
         Error::new(Span::call_site(), message)
     })
-}
-
-/// Whether the type looks like a future, but like none that is known. The arguments of a `Result` don't count.
-fn seems_future(output: &ReturnType) -> bool {
-    let text = output.to_token_stream().to_string();
-    let outermost = text.split_inclusive('<').next().unwrap_or_default();
-    let is_boxed = outermost.ends_with("Box <") && text.contains("Future <");
-    is_boxed
-        || ["Future", "Fut ", "Pin <", "Ready <", "JoinHandle <"]
-            .iter()
-            .any(|part| format!("{outermost} ").contains(part))
 }
 
 #[cfg(test)]
@@ -268,21 +247,6 @@ mod tests {
         for (item, part) in table {
             let message = refusal(item.clone());
             assert!(message.contains(part), "`{item}`: {message}");
-        }
-    }
-
-    #[test]
-    fn futures_that_are_not_known_are_refused_with_what_to_do() {
-        let types = [
-            quote!(Pin<&'static mut dyn Future<Output = ()>>),
-            quote!(FutureOf<u8>),
-            quote!(std::future::Ready<u8>),
-            quote!(JoinHandle<()>),
-            quote!(Box<dyn Future<Output = u8> + Unpin>),
-        ];
-        for ty in types {
-            let message = refusal(quote!(fn f() -> #ty {}));
-            assert!(message.contains("say so in its return type"), "`{ty}`: {message}");
         }
     }
 

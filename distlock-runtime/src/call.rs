@@ -19,7 +19,6 @@ mod fencing;
 mod frames;
 mod holders;
 mod blocking;
-mod spawn_blocking;
 mod guard;
 mod release;
 mod engine;

@@ -7,6 +7,7 @@ mod lead;
 mod config;
 mod request;
 mod on_drop;
+mod spawn_blocking;
 pub(crate) mod finish;
 #[cfg(feature = "idempotent")]
 mod idempotent;

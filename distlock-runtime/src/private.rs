@@ -37,7 +37,7 @@ pub use crate::__site as site;
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __site {
-    ($name:literal $(, $class:literal)*) => {
+    ($name:literal $(, $class:expr)*) => {
         &$crate::private::Site { function: ::core::concat!(::core::module_path!(), "::", $name), classes: &[$($class),*] }
     };
 }
@@ -197,6 +197,8 @@ pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
 
 /// Runs a [`synchronous`] body under the call's lock, on this thread.
 pub fn run_blocking<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> F::Output {
+    // The process may end as soon as the call returns.
+    let call = Call { options: call.options.release(Release::Confirmed), ..call };
     call::run_blocking(call.prepare(settling.result_type()), body, settling)
 }
 

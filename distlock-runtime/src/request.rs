@@ -105,15 +105,15 @@ impl Request {
 pub struct Site {
     /// Its path.
     pub function: &'static str,
-    /// The template of each key as it is given, with `*` for the placeholders. It is empty for a computed key.
+    /// The template of each key as it is given, with `*` for the placeholders. A computed key has its expression and its line.
     pub classes: &'static [&'static str],
 }
 
 impl Site {
-    /// The kind of a key, for the lock order. All computed keys of a function are of one kind.
+    /// The kind of a key, for the lock order. All keys of one expression are of one kind.
     pub(crate) fn class(&self, keys: &Keys, key: &Key) -> &'static str {
         let index = keys.given().iter().position(|given| given == key).unwrap_or(0);
-        self.classes.get(index).filter(|class| !class.is_empty()).unwrap_or(&self.function)
+        self.classes.get(index).or(self.classes.first()).unwrap_or(&self.function)
     }
 }
 

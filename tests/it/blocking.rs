@@ -1,8 +1,9 @@
 //! Synchronous functions behave as they do without the attribute, and a tool that ends leaves no lock.
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::process::Child;
 use rstest::rstest;
+use tokio::runtime::{Handle, Runtime};
 
 use crate::fixture::{Fixture, builder};
 
@@ -42,9 +43,34 @@ fn bodies_borrow_return_early_and_stack() {
 fn a_body_may_start_a_runtime_and_reenter_from_it() {
     #[distributed_lock(key = "k", global, blocking, manager = locks)]
     fn outer(locks: &LockManager) -> Result<u8, LockError> {
-        tokio::runtime::Runtime::new().unwrap().block_on(locks.lock("k").run(async { Ok(7) }))
+        Runtime::new().unwrap().block_on(locks.lock("k").run(async { Ok(7) }))
     }
     assert_eq!(outer(&LockManager::in_memory()).unwrap(), 7);
+}
+
+#[test]
+fn a_fallback_does_not_run_in_the_runtime_of_distlock() {
+    #[distributed_lock(key = "k", global, blocking, manager = locks, or_else = |_| Handle::try_current().is_ok())]
+    fn has_runtime(locks: &LockManager) -> bool {
+        true
+    }
+    let locks = LockManager::in_memory();
+    let _guard = locks.lock("k").acquire_blocking().unwrap();
+    assert!(!has_runtime(&locks));
+}
+
+#[tokio::test]
+async fn a_closure_has_the_scoped_manager_and_the_innermost_lease() {
+    #[distributed_lock(key = "k", blocking)]
+    fn render() -> Result<u8, LockError> {
+        Ok(7)
+    }
+    let locks = LockManager::in_memory();
+    let outer = async {
+        let lease = Lease::current().unwrap();
+        locks.lock("k").run(async { lease.spawn_blocking(render).await? }).await
+    };
+    assert_eq!(locks.scope(locks.lock("k").run(outer)).await.unwrap(), 7);
 }
 
 /// A role: holds a guard, returns by `?`, and exits at once.

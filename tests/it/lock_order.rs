@@ -29,6 +29,8 @@ locked!(stock, id, key = "stock:<id>", wait = "1m");
 locked!(read_stock, id, key = "stock:{id}", wait = "1m", mode = read);
 locked!(try_order, id, key = "order:<id>", retry = 1);
 locked!(user, id, key = format!("user:{id}"), wait = "1m");
+locked!(tenant, id, key = "<id>", wait = "1m");
+locked!(shop, id, key = "<id>", wait = "1m");
 locked!(both, id, keys = ["stock:<id>", "order:<id>"], wait = "1m");
 locked!(varying, id, keys = ["<id>:a", "5:<id>", "5:x<id>"], wait = "1m");
 locked!(logged, id, key = "logged:<id>", wait = "1m");
@@ -79,6 +81,7 @@ async fn consistent_nesting_and_keys_never_warn() {
         both(1, stock(1, order(1, done()))),
         order(1, both(1, done())),
         stock(1, try_order(1, done())),
+        tenant(1, shop(2, done())),
         varying(1, done()),
         varying(9, done()),
     ];

@@ -3,64 +3,79 @@
 //! Tokio's `block_on` would panic inside a runtime, and the caller's runtime can't drive I/O while its only thread is parked here. So sockets
 //! and timers belong to a thread of the lock manager. That isn't the watchdog's, whose renewals must not queue behind calls.
 
-use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
+use super::acquire::acquire;
+use super::claim::NoLock;
 use super::engine::Engine;
 use super::guard::LockGuard;
 use super::outcome::Fallback;
-use super::run::{Prepared, run};
+use super::run::{Prepared, begin, free};
+use crate::request::Acquisition;
 use crate::task::IoThread;
 use crate::{Lease, LockError};
 
-/// Runs `body` under a lock, on this thread. The body sees the caller's runtime, if there is one, and never ours.
+/// Inside a task, `yield_now` in a store of the application leaves its wake-up to the scheduler that is blocked here.
+const LONGEST_PARK: Duration = Duration::from_millis(250);
+
+/// Runs `body` under a lock, on this thread. The application's code sees the caller's runtime, if there is one, and never ours.
 pub(crate) fn run_blocking<F: Future, G>(
     prepared: Result<Prepared, LockError>,
     body: F,
     settle: Fallback<F::Output, G>,
 ) -> F::Output {
-    let started = prepared.and_then(|prepared| Ok((prepared.engine.blocking_runtime()?.clone(), prepared)));
-    let (runtime, prepared) = match started {
-        Ok(started) => started,
-        Err(error) => return settle.not_run(error),
-    };
-    let engine = prepared.engine.clone();
-    let entered = Cell::new(Some(runtime.enter()));
-    let outside = async {
-        let mut body = pin!(body);
-        drop(entered.take());
-        let returned = poll_fn(|cx| body.as_mut().poll(cx)).await;
-        entered.set(Some(runtime.enter()));
-        returned
-    };
-    catch_unwind(AssertUnwindSafe(|| park_on(run(|| Ok(prepared), outside, settle)))).unwrap_or_else(|panic| {
-        // The panic may end the process before the watchdog has released the lock.
-        park_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()));
+    let engine = prepared.as_ref().ok().map(|prepared| prepared.engine.clone());
+    let call = begin(|| prepared, body, settle, acquire_with_io, free_with_io);
+    catch_unwind(AssertUnwindSafe(|| park_on(call))).unwrap_or_else(|panic| {
+        if let Some(engine) = engine {
+            // The panic may end the process before the watchdog has released the lock.
+            let _ = engine.block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()));
+        }
         resume_unwind(panic)
     })
+}
+
+async fn acquire_with_io(engine: Arc<Engine>, acquisition: Acquisition) -> Result<LockGuard, NoLock> {
+    engine.with_io(acquire(engine.clone(), acquisition)).await?
+}
+
+async fn free_with_io(guard: LockGuard) -> Result<(), LockError> {
+    guard.engine().clone().with_io(free(guard)).await.unwrap_or(Ok(()))
 }
 
 impl Engine {
     /// Blocks this thread until a future of this lock manager has ended.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
-        // In the destructor of a thread-local, `enter` may panic. The future is dropped then, and the watchdog cleans up.
-        if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
-            return Err(LockError::ShuttingDown);
-        }
-        let _entered = self.blocking_runtime()?.enter();
-        Ok(park_on(future))
+        park_on(self.with_io(future))
+    }
+
+    /// Polls a future in the context of this lock manager's thread. After an error the future is dropped, and the watchdog cleans up.
+    async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
+        let runtime = self.blocking_runtime()?;
+        // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills it.
+        let mut future = pin!(unconstrained(future));
+        let poll = |cx: &mut Context<'_>| {
+            let _entered = runtime.enter();
+            future.as_mut().poll(cx)
+        };
+        Ok(poll_fn(poll).await)
     }
 
     fn blocking_runtime(&self) -> Result<&Handle, LockError> {
         self.watchdog.ensure_not_forked()?;
+        // In the destructor of a thread-local, `enter` would panic.
+        if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
+            return Err(LockError::ShuttingDown);
+        }
         if let Some(thread) = self.blocking_thread.get() {
             return Ok(&thread.runtime);
         }
@@ -70,13 +85,12 @@ impl Engine {
 }
 
 fn park_on<F: Future>(future: F) -> F::Output {
-    // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills it.
-    let mut future = pin!(unconstrained(future));
+    let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
+            Poll::Pending => thread::park_timeout(LONGEST_PARK),
         }
     }
 }

@@ -43,14 +43,21 @@ impl Drop for Polling {
 }
 
 /// The locks that a task held at some moment, for work that goes on outside of that task.
-pub(crate) struct HeldLocks(pub(super) Vec<Lease>);
+pub(crate) struct HeldLocks(Vec<Lease>);
 
 impl HeldLocks {
     pub(crate) fn of_this_task() -> HeldLocks {
         HeldLocks(leases())
     }
 
-    pub(super) fn retain(&self) -> Vec<Retention> {
+    /// A lease that is there keeps its position, because the innermost one of a key counts.
+    pub(crate) fn add(&mut self, lease: &Lease) {
+        if !self.0.iter().any(|known| known.is(lease)) {
+            self.0.insert(0, lease.clone());
+        }
+    }
+
+    pub(crate) fn retain(&self) -> Vec<Retention> {
         self.0.iter().filter(|lease| lease.is_held()).filter_map(Lease::retain).collect()
     }
 
@@ -67,7 +74,7 @@ impl HeldLocks {
     }
 
     /// Lets calls in `work` reenter the locks.
-    pub(super) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
         let _polling: Vec<_> = self.0.iter().map(Polling::begin).collect();
         work()
     }

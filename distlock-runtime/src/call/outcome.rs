@@ -119,11 +119,6 @@ impl<R, G> Fallback<R, G> {
         (self.failed)(self.given, error)
     }
 
-    pub(super) fn not_run(self, error: LockError) -> R {
-        self.note_replay(false);
-        self.failed(error)
-    }
-
     /// The function ran to its end, but its lock was lost before it was released.
     pub(super) fn lost(self, returned: R, error: LockError) -> R {
         (self.lost)(self.given, returned, error)

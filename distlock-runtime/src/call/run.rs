@@ -37,13 +37,21 @@ pub(crate) fn run<F: Future, G>(
     // A debug build copies a future onto the stack at every step that hands it on. Each nested call would multiply that.
     #[cfg(debug_assertions)]
     let body = Box::pin(body);
-    begin(prepare, body, settle)
+    begin(prepare, body, settle, acquire, free)
 }
 
-fn begin<F: Future, G>(
+/// The same, with the steps that talk to the store.
+pub(super) fn begin<
+    F: Future,
+    G,
+    A: Future<Output = Result<LockGuard, NoLock>>,
+    R: Future<Output = Result<(), LockError>>,
+>(
     prepare: impl FnOnce() -> Result<Prepared, LockError>,
     body: F,
     settle: Fallback<F::Output, G>,
+    acquire: fn(Arc<Engine>, Acquisition) -> A,
+    free: fn(LockGuard) -> R,
 ) -> impl Future<Output = F::Output> {
     let phase = Phase::Preparing { prepare: Some(prepare) };
     Run {
@@ -63,7 +71,7 @@ fn begin<F: Future, G>(
 impl<F: Future + UnwindSafe, P, A, G: UnwindSafe, R> UnwindSafe for Run<F, P, A, G, R> {}
 
 /// Releases the lock of a function that has ended. Fails if the lock was lost before, and the function should have been stopped.
-async fn free(mut guard: LockGuard) -> Result<(), LockError> {
+pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().request().terms.release;
     let lost = guard.free(release).await.err().and_then(NotReleased::lost);
     let lease = guard.lease();
@@ -290,7 +298,7 @@ fn poll_body<F: Future>(
 
 #[cfg(test)]
 mod tests {
-    use super::begin;
+    use super::{acquire, begin, free};
     use crate::LockError;
     use crate::call::by_outcome;
 
@@ -304,11 +312,13 @@ mod tests {
     #[test]
     fn a_call_keeps_its_body_once() {
         let growth = |body: usize, call: usize| call - body;
-        let small =
-            growth(size_of_val(&body::<100>()), size_of_val(&begin(|| unreachable!(), body::<100>(), by_outcome())));
+        let small = growth(
+            size_of_val(&body::<100>()),
+            size_of_val(&begin(|| unreachable!(), body::<100>(), by_outcome(), acquire, free)),
+        );
         let large = growth(
             size_of_val(&body::<10_000>()),
-            size_of_val(&begin(|| unreachable!(), body::<10_000>(), by_outcome())),
+            size_of_val(&begin(|| unreachable!(), body::<10_000>(), by_outcome(), acquire, free)),
         );
         // All but the padding after a body.
         assert!(large.abs_diff(small) < 16, "it grows by {small} and by {large} bytes");

@@ -18,6 +18,13 @@ pub(crate) fn scope<F: Future>(manager: LockManager, future: F) -> impl Future<O
     SCOPED.scope(manager, future)
 }
 
+pub(crate) fn sync_scope<T>(manager: Option<LockManager>, work: impl FnOnce() -> T) -> T {
+    match manager {
+        Some(manager) => SCOPED.sync_scope(manager, work),
+        None => work(),
+    }
+}
+
 /// The manager in scope, else the installed one.
 pub(crate) fn manager() -> Result<LockManager, LockError> {
     SCOPED.try_with(Clone::clone).or_else(|_| INSTALLED.get().cloned().ok_or(LockError::NotInstalled))

@@ -6,7 +6,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use super::frames::HeldLocks;
+use super::scope;
+use crate::call::HeldLocks;
 use crate::lease::Lease;
 use crate::{LockError, LostReason, task};
 
@@ -15,7 +16,7 @@ impl Lease {
     ///
     /// A thread can't be cancelled. With `tokio::task::spawn_blocking`, a dropped call frees its lock while the closure still runs. Here,
     /// the lock stays held and renewed, also if the call is dropped or returns first. So do the locks of the functions around the call.
-    /// A `blocking` function that `work` calls can reenter all of them.
+    /// A `blocking` function that `work` calls can reenter all of them, and has the caller's lock manager.
     ///
     /// The lock can still be lost, and `max_hold` and the deadline of a shutdown still apply. None of these stops the closure. Give
     /// long work a clone of the lease, and call [`ensure_held`](Self::ensure_held) between its steps.
@@ -57,12 +58,13 @@ impl Lease {
         let (lease, span, (sender, receiver)) = (self.clone(), Span::current(), oneshot::channel());
         let mut locks = HeldLocks::of_this_task();
         let (own, outer) = (self.retain(), locks.retain());
-        locks.0.push(self.clone());
+        locks.add(self);
+        let manager = scope::manager().ok();
         let locked = move || {
             // The closure may have waited for a thread.
             lease.ensure_held()?;
             let _retentions = (own.ok_or_else(|| lease.lost_error(LostReason::Released))?, outer);
-            Ok(locks.in_scope(|| span.in_scope(work)))
+            Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
         };
         let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(locked))));
         match Handle::try_current() {
