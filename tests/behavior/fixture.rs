@@ -1,6 +1,7 @@
 //! What the suite needs of a store: its servers, a view of its data, and faults.
 
 mod memory;
+mod file;
 mod redis;
 #[cfg(feature = "all-stores")]
 mod postgres;
@@ -17,6 +18,7 @@ use futures_util::future::join_all;
 use harness::proxy::{Proxy, Way};
 use harness::server::free_port;
 
+pub(crate) use self::file::Files;
 pub(crate) use self::memory::Memory;
 pub(crate) use self::redis::Redis;
 #[cfg(feature = "all-stores")]

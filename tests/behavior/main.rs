@@ -23,13 +23,14 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use harness::admission;
+use harness::folder::Folder;
 use harness::server::Options;
 use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
 use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared, Url};
-use crate::fixture::{Fixture, Memory, Redis, Route};
+use crate::fixture::{Files, Fixture, Memory, Redis, Route};
 use crate::suite::Test;
 
 const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
@@ -37,6 +38,7 @@ const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Serv
 fn stores() -> Vec<Store> {
     let stores = [
         Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| Memory::default()),
+        Store::new("file", &[Queue, Shared, Fencing, Results, Url], async |_| Files(Folder::new())),
         Store::redis("redis", ALL, Options::default()),
     ];
     #[cfg(feature = "all-stores")]

@@ -19,6 +19,7 @@ mod config;
 #[cfg(feature = "redis")]
 mod credentials;
 mod disconnects;
+mod file;
 #[cfg(feature = "redis")]
 mod format1;
 mod http;

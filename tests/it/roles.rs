@@ -4,7 +4,7 @@
 use crate::postgres;
 #[cfg(feature = "redis")]
 use crate::redis;
-use crate::{blocking, disconnects, http, misuse, process_exit};
+use crate::{blocking, disconnects, file, http, misuse, process_exit};
 
 type Role = fn(&[&str]);
 
@@ -13,6 +13,7 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("disconnects: serve", disconnects::serve),
+    ("file: work", file::work),
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),

@@ -74,6 +74,7 @@ impl LockManagerBuilder {
     /// | `etcd://[user:password@]host[:port],..` | an etcd cluster. Cargo feature `etcd` |
     /// | `zookeeper://[user:password@]host[:port],..[/root]` | a ZooKeeper ensemble. Cargo feature `zookeeper` |
     /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |
+    /// | `file:///var/lib/shop/locks` | a folder, for the processes of one machine. Cargo feature `file`, on by default |
     /// | `memory://` | this process, for tests |
     ///
     /// Every store takes `?prefix=`: it keeps the locks of services apart. With TLS, `?cacert=`, `cert` and `key` name PEM files.

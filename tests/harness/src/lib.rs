@@ -11,6 +11,7 @@ pub mod daemon;
 pub mod etcd;
 pub mod eventually;
 pub mod faketime;
+pub mod folder;
 pub mod faults;
 pub mod holders;
 pub mod inspect;

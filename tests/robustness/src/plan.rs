@@ -120,6 +120,7 @@ impl Plan {
         // Each takes a quarter of a second at least.
         let many = usize::try_from(time.as_millis() / 250).unwrap_or(usize::MAX) + 1;
         let of_clients = (0..many).map(|_| of_client(&mut random, topology, clients)).collect();
+        let many = if topology == Topology::File { 0 } else { many };
         let of_servers = (0..many).map(|_| of_server(&mut random, topology)).collect();
         Plan { of_clients, of_servers }
     }
@@ -128,7 +129,8 @@ impl Plan {
 fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
     let shares_links = matches!(topology, Topology::Sentinel | Topology::Cluster);
     let of_links = &OF_LINKS[..OF_LINKS.len() - usize::from(shares_links)];
-    let kind = match random.u8(..11) {
+    // A folder is reached without a network, and all its clients have one clock.
+    let kind = match random.u8(..if topology == Topology::File { 3 } else { 11 }) {
         0 | 1 => FaultKind::Stop,
         2 => FaultKind::Kill,
         3 => FaultKind::StepClient([-3_600, 3_600][random.usize(..2)]),
@@ -220,6 +222,7 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::StepServer(5),
             FaultKind::StepServer(-5),
         ],
+        Topology::File => &[],
         Topology::Etcd | Topology::Zookeeper => {
             &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::Isolate, FaultKind::LoseQuorum]
         }

@@ -17,7 +17,7 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, etcd, zookeeper or kubernetes. `all` has each for its part of the time.
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, etcd, zookeeper, kubernetes or file. `all` has each for its part of the time.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with five tasks each.
@@ -66,6 +66,8 @@ pub(crate) enum Topology {
     Etcd,
     Zookeeper,
     Kubernetes,
+    /// A folder, and no server.
+    File,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -114,6 +116,7 @@ impl Topology {
             Topology::Etcd => "etcd",
             Topology::Zookeeper => "zookeeper",
             Topology::Kubernetes => "kubernetes",
+            Topology::File => "file",
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use harness::cluster::Cluster;
 use harness::eventually::within;
+use harness::folder::Folder;
 use harness::postgres::Postgres;
 use harness::proxy::Proxy;
 use harness::sentinel::{Guarded, Passwords, SERVICE, Sentinel};
@@ -51,6 +52,7 @@ enum Servers {
     Cluster(Cluster),
     Postgres(Postgres),
     Consensus(Box<Consensus>),
+    Folder(Folder),
 }
 
 impl World {
@@ -76,6 +78,7 @@ impl World {
                 let options = options.linked().directive("cluster-node-timeout", "2000");
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
+            Topology::File => Servers::Folder(Folder::new()),
             Topology::Postgres => Servers::Postgres(postgres::start().await),
             Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes => {
                 Servers::Consensus(Box::new(Consensus::start(topology).await))
@@ -91,7 +94,7 @@ impl World {
     /// Why something may be forgotten when a primary is replaced.
     pub(crate) fn failover(&self) -> &'static str {
         let replicas = match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => 0,
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
@@ -124,7 +127,7 @@ impl World {
             Servers::Plain(servers) => servers,
             Servers::Guarded(guarded) => &guarded.servers,
             Servers::Cluster(cluster) => &cluster.nodes,
-            Servers::Postgres(_) | Servers::Consensus(_) => &[],
+            Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => &[],
         }
     }
 
@@ -144,7 +147,7 @@ impl World {
             }
             Servers::Postgres(server) => links.push(Proxy::before_postgres(server).await),
             Servers::Consensus(servers) => links = servers.links().await,
-            Servers::Guarded(_) | Servers::Cluster(_) => {}
+            Servers::Guarded(_) | Servers::Cluster(_) | Servers::Folder(_) => {}
         }
         links
     }
@@ -166,12 +169,17 @@ impl World {
             }
             Servers::Postgres(server) => links.first().map_or_else(|| server.url(), Proxy::url),
             Servers::Consensus(servers) => servers.url(links),
+            Servers::Folder(folder) => folder.url(),
         }
     }
 
     /// The same for the clients' user.
     pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
-        if self.topology.has_consensus() { self.url(links) } else { rights::logged_in(&self.url(links)) }
+        if self.topology.has_consensus() || self.topology == Topology::File {
+            self.url(links)
+        } else {
+            rights::logged_in(&self.url(links))
+        }
     }
 
     /// What each request for a lock has in it, and no other request.
@@ -217,7 +225,7 @@ impl World {
     /// Has another server take the place of a primary, by command.
     pub(crate) async fn fail_over(&self, primary: &Server, victim: usize) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
                 // It refuses while one is under way, or where it knows of no sound replica.
@@ -259,7 +267,7 @@ impl World {
     /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from clients; or mends that.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
             Servers::Guarded(_) => {
                 let change = if is_cut_off { Proxy::blackhole } else { Proxy::pass };
                 primary.link().into_iter().for_each(change);
@@ -313,7 +321,7 @@ impl World {
     /// Waits until there are as many primaries as there are to be, and everybody knows them.
     pub(crate) async fn settles(&self) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) => {}
+            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
             Servers::Guarded(guarded) => {
                 let settled = || async {
                     let primaries = self.primaries().await;
@@ -356,6 +364,9 @@ impl World {
             }
             if let Some(servers) = self.consensus() {
                 left.extend(servers.nodes().await);
+            }
+            if let Servers::Folder(folder) = &self.servers {
+                left.extend(folder.entries("").into_iter().filter(|(_, kind)| kind != "result").map(|(key, _)| key));
             }
             // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
             left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));

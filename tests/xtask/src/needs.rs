@@ -10,6 +10,8 @@ use crate::run::{TARGET, runs, succeed};
 
 pub(crate) const STORES: &[&str] = &["redis", "postgres", "etcd", "zookeeper", "kubernetes"];
 
+const WITH_FILE: &[&str] = &["file", "redis", "postgres", "etcd", "zookeeper", "kubernetes"];
+
 enum Source {
     /// A check whether the machine has the program, from wherever.
     Debian(fn() -> bool),
@@ -22,8 +24,8 @@ type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
     // On every store, the random faults move clocks, and the locks guard counters in a Redis.
-    ("redis-server", STORES, Debian(|| runs("redis-server", "--version"))),
-    ("libfaketime", STORES, Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1"))),
+    ("redis-server", WITH_FILE, Debian(|| runs("redis-server", "--version"))),
+    ("libfaketime", WITH_FILE, Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1"))),
     ("openssl", STORES, Debian(|| runs("openssl", "version"))),
     ("curl", &["redis", "kubernetes"], Debian(|| runs("curl", "--version"))),
     ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),

@@ -68,6 +68,7 @@ const FULL: &[Step<'_>] = &[
         "cargo clippy --manifest-path examples/orms/Cargo.toml --target-dir target --all-targets -- --deny warnings",
     ),
     ("ORM examples", "cargo test --manifest-path examples/orms/Cargo.toml --target-dir target"),
+    ("kills on files", cargo!("FILE_KILLS=500"; test "--test it -- file::a_kill")),
     ("load", cargo!(test "--test load -- --test-threads 1")),
     ("new seeds", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
     ("ten years of a job", cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas")),
@@ -91,7 +92,7 @@ fn all_stores(sample: &str) -> Result<(), String> {
     let foreground = || {
         in_order(&[("tests", &skip_missing(tests, STORES))])?;
         // etcd, ZooKeeper and Kubernetes each need most of a core.
-        random_faults(&[REDIS_TOPOLOGIES, &["postgres"]].concat())?;
+        random_faults(&[REDIS_TOPOLOGIES, &["postgres", "file"]].concat())?;
         let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
         stores.try_for_each(|store| random_faults(&[store]))
     };
@@ -105,10 +106,11 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
     let (it, topologies): (&str, &[&str]) = match store {
         // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
         "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
+        "file" => ("file::", &[store]),
         "redis" => ("--skip postgres --skip http::sqlx:: --skip coordination:: --skip project::", REDIS_TOPOLOGIES),
         "postgres" => ("postgres http::sqlx::", &[store]),
         "etcd" | "zookeeper" | "kubernetes" => (&format!("coordination::{store}::"), &[store]),
-        _ => return Err(format!("unknown store `{store}`; there are memory, {}", STORES.join(", "))),
+        _ => return Err(format!("unknown store `{store}`; there are memory, file, {}", STORES.join(", "))),
     };
     needs::install(&[store])?;
     if store == "kubernetes" && needs::is_missing(store) {

@@ -1,0 +1,70 @@
+//! A folder for the file store, and a view of its records that doesn't rely on distlock.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use percent_encoding::percent_decode_str;
+use tempfile::TempDir;
+
+pub struct Folder(TempDir);
+
+impl Folder {
+    /// It is in memory where that is possible, so that no test waits for the disk.
+    #[allow(clippy::new_without_default, reason = "it creates a folder")]
+    pub fn new() -> Folder {
+        Folder(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+    }
+
+    pub fn on_disk() -> Folder {
+        Folder(tempfile::tempdir().unwrap())
+    }
+
+    /// The store creates it.
+    pub fn root(&self) -> PathBuf {
+        self.0.path().join("locks")
+    }
+
+    pub fn url(&self) -> String {
+        format!("file://{}", self.root().display())
+    }
+
+    /// All files in the subfolders of `below`, which is a folder in the root.
+    pub fn files(&self, below: &str) -> Vec<PathBuf> {
+        let list = |folder: &Path| {
+            fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect::<Vec<_>>()
+        };
+        list(&self.root().join(below))
+            .iter()
+            .flat_map(|subfolder| list(subfolder))
+            .filter(|path| path.is_file())
+            .collect()
+    }
+
+    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. An expired waiter counts too, or one that is left behind
+    /// would show for only a second.
+    pub fn entries(&self, below: &str) -> Vec<(String, String)> {
+        let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
+        let lasts = |until: &str| until.parse::<u128>().unwrap() > now;
+        let records = self.files(below).into_iter().filter(|path| path.extension().is_none());
+        let mut entries = Vec::new();
+        for text in records.filter_map(|path| fs::read_to_string(path).ok()) {
+            let key =
+                percent_decode_str(text.lines().next().unwrap().rsplit(' ').next().unwrap()).decode_utf8().unwrap();
+            for line in text.lines().skip(3) {
+                match line.split(' ').collect::<Vec<_>>()[..] {
+                    ["holds" | "revoked", _, until, ..] if lasts(until) => {
+                        entries.push((key.to_string(), "holds".to_owned()))
+                    }
+                    ["waits", ..] => entries.push((key.to_string(), "waits".to_owned())),
+                    ["result", until] => {
+                        entries.extend(lasts(until).then(|| (key.to_string(), "result".to_owned())));
+                        break;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        entries
+    }
+}

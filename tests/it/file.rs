@@ -1,0 +1,196 @@
+//! What only the file store has: its files, and processes that are killed while they write them.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use distlock::{LockError, LockManager, LockMode};
+use futures_util::future::join_all;
+use harness::eventually::eventually;
+use harness::folder::Folder;
+use harness::process::{Child, emit};
+use rustix::fs::{FlockOperation, flock};
+
+use crate::calls::{FOR_EVER, cycle, hold};
+use crate::fixture::{LONG, TIMEOUT, connect, impatient};
+
+async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
+    locks.lock(key).idempotent(FOR_EVER).name("pay").run(async { Ok(value) }).await
+}
+
+/// A role: takes a lock that others want, too, and saves results, until it is killed.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn work(arguments: &[&str]) {
+    let [url, name] = arguments[..] else { panic!("{arguments:?}") };
+    let locks = connect(url).await;
+    let micros = || UNIX_EPOCH.elapsed().unwrap().as_micros();
+    for number in 0.. {
+        match locks.lock("shared").ttl(Duration::from_millis(100)).fencing_token(true).acquire().await {
+            Ok(guard) => {
+                // The clock is read before the lease, so that a pause in between only shortens the term.
+                let (from, until, remaining) = (micros(), micros(), guard.lease().remaining());
+                let until = micros().min(until + remaining.as_micros());
+                if !remaining.is_zero() {
+                    emit("term", format!("{} {from} {until} .", guard.lease().fencing_token().unwrap()));
+                }
+                drop(guard.release().await);
+            }
+            Err(error) => assert!(error.is_busy() || error.is_transient(), "{error}"),
+        }
+        pay(&locks, &format!("{name}:{number}"), number).await.unwrap();
+        emit("paid", format!("{number} ."));
+    }
+}
+
+/// `FILE_KILLS` sets the number of processes.
+#[tokio::test]
+async fn a_kill_at_any_moment_loses_nothing() {
+    let kills = std::env::var("FILE_KILLS").map_or(30, |kills| kills.parse().unwrap());
+    let folder = Folder::new();
+    let (url, locks) = (folder.url(), connect(&folder.url()).await);
+    let lane = async |lane: u64| {
+        let mut random = fastrand::Rng::with_seed(lane);
+        let mut terms = Vec::new();
+        for name in (lane..kills).step_by(3).map(|number| number.to_string()) {
+            let child = Child::spawn("file: work", &[&url, &name]).await;
+            child.event("paid").await;
+            tokio::time::sleep(Duration::from_micros(random.u64(..30_000))).await; // The moment of the kill.
+            child.kill();
+            let output = child.wait().await.output;
+            assert!(!output.contains("panicked"), "{output}");
+            let numbers = |event| output.lines().filter_map(move |line| line.strip_prefix(event)?.strip_suffix(" ."));
+            let paid = u64::try_from(numbers("@paid ").count()).unwrap();
+            for number in 0..paid {
+                assert_eq!(pay(&locks, &format!("{name}:{number}"), u64::MAX).await.unwrap(), number, "a lost result");
+            }
+            locks.status(format!("{name}:{paid}")).await.unwrap();
+            terms.extend(
+                numbers("@term ").map(|term| term.split(' ').map(|n| n.parse().unwrap()).collect::<Vec<u128>>()),
+            );
+        }
+        terms
+    };
+    let mut terms = join_all((0..3).map(lane)).await.concat();
+    terms.sort();
+    assert!(terms.len() > 1, "nobody got the lock");
+    for pair in terms.windows(2) {
+        assert!(pair[0][0] < pair[1][0] && pair[0][2] <= pair[1][1], "an overlap, or a falling token: {pair:?}");
+    }
+    println!("{kills} kills, {} terms, {} files", terms.len(), folder.files("").len());
+}
+
+#[tokio::test]
+async fn a_damaged_record_stops_its_key_and_no_other() {
+    let folder = Folder::new();
+    let locks = connect(&folder.url()).await;
+    pay(&locks, "order:1", 1).await.unwrap();
+    let [path] = &folder.files("")[..] else { panic!("not one file") };
+    let whole = fs::read_to_string(path).unwrap();
+    for damaged in
+        ["", &whole[..whole.len() - 1], &whole.replace("result", "resulT"), &whole.replace("file 1", "file 2")]
+    {
+        fs::write(path, damaged).unwrap();
+        let error = pay(&locks, "order:1", 2).await.unwrap_err();
+        assert!(
+            !error.is_transient() && error.to_string().contains(&format!("{}` is damaged", path.display())),
+            "{error}"
+        );
+        cycle(&locks, "order:2").await;
+        locks.list("order:1").into_vec().await.unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap(), damaged);
+    }
+    fs::write(path, whole).unwrap();
+    assert_eq!(pay(&locks, "order:1", 2).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_paused_writer_blocks_only_its_key() {
+    let folder = Folder::new();
+    let locks = connect(&folder.url()).await;
+    hold(locks.lock("stuck").fencing_token(true)).await.release().await.unwrap();
+    let paused = File::open(&folder.files("")[0]).unwrap();
+    flock(&paused, FlockOperation::LockExclusive).unwrap();
+    let error = impatient(&folder.url()).await.lock("stuck").acquire().await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    tokio::select! {
+        biased;
+        _ = locks.lock("stuck").acquire() => panic!("the record was changed under its writer"),
+        () = cycle(&locks, "other") => drop(paused),
+    }
+    cycle(&locks, "stuck").await;
+}
+
+#[tokio::test]
+async fn files_are_private_unless_the_group_may_write() {
+    let mode = |path: &Path| path.metadata().unwrap().mode() & 0o777;
+    for (root, expected) in [(None, [0o700, 0o600]), (Some(0o755), [0o700, 0o600]), (Some(0o770), [0o770, 0o660])] {
+        let folder = Folder::new();
+        if let Some(root) = root {
+            fs::create_dir(folder.root()).unwrap();
+            fs::set_permissions(folder.root(), Permissions::from_mode(root)).unwrap();
+        }
+        pay(&connect(&folder.url()).await, "../../a key/\n%", 1).await.unwrap();
+        let [file] = &folder.files("")[..] else { panic!("not one file") };
+        assert_eq!([mode(file.parent().unwrap()), mode(file)], expected);
+        assert_eq!(mode(&folder.root()), root.unwrap_or(0o700));
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_folder_is_named() {
+    let folder = Folder::new();
+    let refusal = async |below: &str| LockManager::connect(folder.url() + below).await.unwrap_err().to_string();
+    fs::write(folder.root(), "").unwrap();
+    assert!(refusal("").await.contains("locks` must be a folder"));
+    assert!(refusal("/below").await.contains("locks/below` can't be used"));
+    fs::remove_file(folder.root()).unwrap();
+    fs::create_dir(folder.root()).unwrap();
+    fs::set_permissions(folder.root(), Permissions::from_mode(0o777)).unwrap();
+    assert!(refusal("").await.contains("not every user may write"));
+    crate::config::prefixes_are_apart(&(folder.url() + "/below")).await;
+}
+
+#[tokio::test]
+async fn only_what_has_expired_is_swept() {
+    let folder = Folder::new();
+    let locks = connect(&folder.url()).await;
+    pay(&locks, "kept", 1).await.unwrap();
+    let kept = folder.files("").remove(0);
+    for key in 0..400 {
+        locks.lock(key.to_string()).idempotent(TIMEOUT).run(async { Ok::<_, LockError>(()) }).await.unwrap();
+    }
+    let (foreign, abandoned) =
+        (kept.with_file_name("notes.new"), kept.with_file_name(format!("{}.new", uuid::Uuid::nil())));
+    for path in [&foreign, &abandoned] {
+        File::create(path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+    }
+    // Each lock manager begins with a random subfolder.
+    let url = folder.url();
+    eventually("the sweep", async || {
+        let _sweeping = join_all((0..40).map(|_| connect(&url))).await;
+        tokio::time::sleep(Duration::from_millis(20)).await; // The sweep runs in the background.
+        folder.files("").len() < 200 && !abandoned.exists()
+    })
+    .await;
+    assert!(kept.exists() && foreign.exists());
+}
+
+#[tokio::test]
+async fn format_1_is_read() {
+    let folder = Folder::new();
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/file-1")).unwrap().flatten() {
+        let name = entry.file_name().into_string().unwrap();
+        fs::create_dir_all(folder.root().join(&name[..2])).unwrap();
+        fs::copy(entry.path(), folder.root().join(&name[..2]).join(name)).unwrap();
+    }
+    let locks = connect(&folder.url()).await;
+    assert_eq!(pay(&locks, "order:42 ä", 2).await.unwrap(), 1);
+    let status = locks.status("api").await.unwrap();
+    let holders: Vec<_> =
+        status.holders.iter().map(|holder| (&*holder.owner, holder.mode, holder.is_revoked)).collect();
+    assert_eq!(holders, [("web 1/7", LockMode::Permits(5), true), ("web-2/8", LockMode::Permits(5), false)]);
+    assert_eq!(status.waiters.iter().map(|waiter| waiter.mode).collect::<Vec<_>>(), [LockMode::Read]);
+    let guard = hold(locks.lock("ledger").fencing_token(true).wait(LONG)).await;
+    assert_eq!(guard.lease().fencing_token().unwrap().get(), 7_000_000_000_000_016);
+}
