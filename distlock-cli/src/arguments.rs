@@ -208,34 +208,6 @@ pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Ok(String::new()) } else { name(text) }
 }
 
-/// A number without a unit means seconds, as for `flock` and `timeout`.
-pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
-    // To humantime that is a month, and in ISO 8601's `PT10M` a minute.
-    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        return Err("it has the unknown unit `M`; write `m` for minutes");
-    }
-    let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    seconds.or_else(|| humantime::parse_duration(text).ok()).ok_or("write a time such as 500ms, 30s, 5m or 24h")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_are_read_as_people_write_them() {
-        for (text, millis) in [("30", 30_000), ("0.5", 500), ("500ms", 500), (" 1h 30m ", 5_400_000), ("2min", 120_000)]
-        {
-            assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
-        }
-        for (text, seconds) in [("10 m", 600), ("1h30m", 5_400), ("1.5h", 5_400), ("1month", 2_630_016)] {
-            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
-        }
-        for text in ["10M", "10 M", "1.5M", "1h30M", "1M30s"] {
-            assert!(duration(text).is_err_and(|reason| reason.contains("`m` for minutes")), "{text}");
-        }
-        for text in ["", "-1", "nan", "inf", "soon"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
+fn duration(text: &str) -> Result<Duration, String> {
+    distlock_duration::parse_or_seconds(text).map_err(|problem| format!("it {problem}"))
 }

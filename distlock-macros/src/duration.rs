@@ -1,17 +1,11 @@
 //! Durations as they are written in the attribute: `"30s"`, `"1m 30s"`, `"50ms..800ms"`.
 
-use humantime::DurationError;
-
 /// The longest lease, and the longest pause between two tries.
 pub(crate) const DAY: u64 = 24 * 60 * 60 * 1000;
 
 /// The milliseconds of a duration with units, or what is wrong with it, as the end of a sentence that names it.
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
-    // To humantime that is a month, which nobody means here.
-    if text.chars().filter(|letter| letter.is_alphabetic()).eq("M".chars()) {
-        return Err("has the unknown unit `M`; write `m` for minutes".to_owned());
-    }
-    let duration = humantime::parse_duration(text).map_err(|error| problem(text, &error))?;
+    let duration = distlock_duration::parse(text)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err("is not a whole number of milliseconds".to_owned());
     }
@@ -33,27 +27,13 @@ pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     }
 }
 
-fn problem(text: &str, error: &DurationError) -> String {
-    match error {
-        DurationError::UnknownUnit { unit, value, .. } if unit.is_empty() => {
-            format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
-        }
-        DurationError::UnknownUnit { unit, .. } => {
-            format!("has the unknown unit `{unit}`; write `ms`, `s`, `m` or `h`")
-        }
-        DurationError::NumberOverflow => "is out of range".to_owned(),
-        _ if text.trim_start().starts_with('-') => "can't be negative; write it as in `\"30s\"`".to_owned(),
-        _ => "is not a duration; write it as in `\"30s\"` or `\"1m 30s\"`".to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{DAY, delays, millis};
 
     #[test]
     fn durations_are_sums_of_units() {
-        let table = [("30s", 30_000), ("1m 30s", 90_000), ("500ms", 500), ("1.5s", 1_500), ("24h", DAY)];
+        let table = [("30s", 30_000), ("1m 30s", 90_000), ("500ms", 500), ("1.5s", 1_500), ("PT24H", DAY)];
         for (text, expected) in table {
             assert_eq!(millis(text), Ok(expected), "for `{text}`");
         }

@@ -20,7 +20,7 @@ async fn a_method_comes_before_the_file() {
 #[test]
 fn a_mistake_in_a_file_is_named() {
     for (config, cause) in [
-        (json!({ "ttl": 30 }), "with its unit"),
+        (json!({ "ttl": 30 }), "lacks a unit"),
         (json!({ "wait": "10M" }), "`m` for minutes"),
         (json!({ "tll": "1s" }), "`tll`"),
         (json!("redis://:secret@host"), "must be a table"),

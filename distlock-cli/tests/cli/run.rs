@@ -52,7 +52,7 @@ async fn each_failure_has_its_exit_code() {
         (MEMORY, "run k -- no-such-program", 127, "`no-such-program` can't be run"),
         (MEMORY, "run k -- /dev/null", 126, "can't be run"),
         (MEMORY, "run k --ttl 1ms -- echo", 2, "100 ms"),
-        (MEMORY, "run k --ttl soon -- echo", 2, "such as 500ms"),
+        (MEMORY, "run k --ttl soon -- echo", 2, "is not a duration; write it as in"),
         ("", "run k -- echo", 2, "DISTLOCK_URL"),
         (&closed, "run k -- echo", 125, "could not connect"),
         (&closed, "run k --wait 0.3 -- echo", 125, "could not acquire"),

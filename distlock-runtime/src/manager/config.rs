@@ -129,16 +129,10 @@ impl Value<'_> {
     }
 
     fn duration(self) -> Result<Duration, String> {
-        let text = self.text()?;
-        // To humantime that is a month, and in ISO 8601 a minute.
-        if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-            return Err("it has the unknown unit `M`; write `m` for minutes".to_owned());
-        }
         // The command takes a number for seconds, as `flock` does. In a file, it might as well mean milliseconds.
-        let seconds = text.parse().ok().filter(|_| self.origin.starts_with("DISTLOCK_"));
-        let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let duration = duration.or_else(|| humantime::parse_duration(&text).ok());
-        duration.ok_or_else(|| "write a time with its unit, such as 500ms, 30s, 5m or 24h".to_owned())
+        let is_variable = self.origin.starts_with("DISTLOCK_");
+        let parse = if is_variable { distlock_duration::parse_or_seconds } else { distlock_duration::parse };
+        parse(&self.text()?).map_err(|problem| format!("it {problem}"))
     }
 
     #[allow(clippy::unnecessary_wraps, reason = "it has the form of the other parsers")]

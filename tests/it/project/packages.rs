@@ -12,6 +12,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 #[rstest]
 #[case::facade("distlock", ".")]
 #[case::command("distlock-cli", "distlock-cli")]
+#[case::duration("distlock-duration", "distlock-duration")]
 #[case::macros("distlock-macros", "distlock-macros")]
 #[case::runtime("distlock-runtime", "distlock-runtime")]
 fn relative_links_resolve_inside_the_package(#[case] package: &str, #[case] folder: &str) {

@@ -36,7 +36,7 @@ const FULL: &[Step<'_>] = &[
     ("dashboard and alerts", cargo!(test "--test prometheus")),
     (
         "packages",
-        "cargo package --no-verify --allow-dirty -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli",
+        "cargo package --no-verify --allow-dirty -p distlock-duration -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli",
     ),
     ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
     ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),

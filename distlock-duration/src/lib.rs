@@ -1,0 +1,102 @@
+//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601.
+//!
+//! An error says what is wrong and how to fix it, as the end of a sentence whose subject is the text: "lacks a unit; write ..".
+
+use std::time::Duration;
+
+use humantime::DurationError;
+
+const OUT_OF_RANGE: &str = "is out of range";
+const NOT_ISO: &str = "is not a duration of ISO 8601; write it as in `\"PT30S\"`, `\"PT1H30M\"` or `\"P1D\"`";
+
+/// Reads a duration with units.
+///
+/// # Errors
+///
+/// What is wrong with the text.
+pub fn parse(text: &str) -> Result<Duration, String> {
+    let text = text.trim();
+    if text.starts_with('-') {
+        return Err("can't be negative; write it as in `\"30s\"`".to_owned());
+    }
+    match text.strip_prefix(['P', 'p']) {
+        Some(rest) if rest.starts_with(|c: char| c.is_ascii_digit() || c == 'T' || c == 't') => iso(rest),
+        _ => sum(terms(text).into_iter().map(term)),
+    }
+}
+
+/// Like [`parse`], but a number without a unit means seconds, as for `flock` and `timeout`.
+///
+/// # Errors
+///
+/// What is wrong with the text.
+pub fn parse_or_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    seconds.map_or_else(|| parse(text), Ok)
+}
+
+/// Reads what follows the `P`.
+fn iso(text: &str) -> Result<Duration, String> {
+    let text = text.to_ascii_lowercase().replace(',', ".");
+    let parts = match text.split_once('t') {
+        Some(("", time)) => vec![(time, "hms")],
+        Some((date, time)) => vec![(date, "wd"), (time, "hms")],
+        None => vec![(text.as_str(), "wd")],
+    };
+    sum(parts.into_iter().map(|(part, units)| iso_part(part, units)))
+}
+
+/// Each of the units may occur once, in their order.
+fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
+    let mut allowed = units.chars();
+    sum(terms(part).into_iter().map(|text| {
+        match text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').parse::<char>() {
+            Ok(unit) if allowed.any(|allowed| allowed == unit) => term(text),
+            Ok('m' | 'y') if units == "wd" => {
+                Err("has months or years, whose length varies; write `\"PT10M\"` for minutes, or days".to_owned())
+            }
+            _ => Err(NOT_ISO.to_owned()),
+        }
+    }))
+}
+
+/// Splits `1h 30m` into `1h ` and `30m`. The empty text is one term.
+fn terms(mut text: &str) -> Vec<&str> {
+    let mut terms = Vec::new();
+    loop {
+        let unit = text.trim_start_matches(|c: char| !c.is_alphabetic());
+        let rest = unit.trim_start_matches(|c: char| !c.is_ascii_digit());
+        terms.extend(text.strip_suffix(rest));
+        if rest.is_empty() {
+            return terms;
+        }
+        text = rest;
+    }
+}
+
+/// Reads a number with its unit.
+fn term(text: &str) -> Result<Duration, String> {
+    let unit = text.trim_matches(|c: char| !c.is_alphabetic());
+    // To humantime that is a month, and in ISO 8601's `PT10M` a minute.
+    if unit == "M" {
+        return Err("has the unknown unit `M`; write `m` for minutes".to_owned());
+    }
+    humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
+        DurationError::UnknownUnit { value, .. } if unit.is_empty() => {
+            format!("lacks a unit; write `\"{value}s\"` or `\"{value}ms\"`")
+        }
+        DurationError::UnknownUnit { start, end, .. } => {
+            format!("has the unknown unit `{}`; write `ms`, `s`, `m` or `h`", text.get(start..end).unwrap_or(unit))
+        }
+        DurationError::NumberOverflow => OUT_OF_RANGE.to_owned(),
+        _ => "is not a duration; write it as in `\"30s\"` or `\"1m 30s\"`".to_owned(),
+    })
+}
+
+/// humantime can add terms, too, but it panics if their sum is exactly 2^64 seconds.
+fn sum(mut terms: impl Iterator<Item = Result<Duration, String>>) -> Result<Duration, String> {
+    terms.try_fold(Duration::ZERO, |sum, term| sum.checked_add(term?).ok_or_else(|| OUT_OF_RANGE.to_owned()))
+}
+
+#[cfg(test)]
+mod tests;
