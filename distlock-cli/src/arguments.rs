@@ -4,10 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::escape::printable;
+use crate::failure::BUSY;
 
 const EXIT_CODES: &str = "Exit codes:
   0    success
@@ -18,9 +20,10 @@ const EXIT_CODES: &str = "Exit codes:
 const EXIT_CODES_OF_RUN: &str = "The command gets DISTLOCK_KEY and, with an exclusive lock, DISTLOCK_FENCING_TOKEN.
 
 Exit codes:
-  the command's own, or 128 + the signal that has ended it
+  the command's own. A signal that ends the command ends distlock, too
   75   the lock is busy, and the command didn't run
   76   the lock was lost or revoked while the command ran
+  124  the command was stopped after --max-hold
   125  the store can't be reached, or refuses the request; the command didn't run
   126  the command can't be executed
   127  the command doesn't exist";
@@ -47,6 +50,7 @@ pub(crate) enum Command {
     #[command(after_help = EXIT_CODES_OF_RUN)]
     Run(Run),
     /// Runs a command at each due time, on one of the machines that run this line
+    #[command(after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE.")]
     Schedule(Schedule),
     /// Lists the locks that are held
     List {
@@ -66,7 +70,12 @@ pub(crate) enum Command {
         result: bool,
     },
     /// Stops the holders of a lock. The next caller gets it once they have stopped
-    Revoke { key: String },
+    Revoke {
+        key: String,
+        /// Returns only when these holders have released the lock, or their leases have ended
+        #[arg(long, short)]
+        wait: bool,
+    },
     /// Deletes a saved result, so that the next call does the work again
     Forget { key: String },
     /// Creates or repairs the tables in PostgreSQL
@@ -82,9 +91,6 @@ pub(crate) struct Run {
     /// Annotated functions with the same key exclude the command
     #[arg(value_parser = name)]
     pub(crate) key: String,
-    /// How long the lock stays held after a crash. It is renewed while the command runs
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
-    pub(crate) ttl: Duration,
     /// How long to wait for a busy lock, such as 90s or 2h. Default: not at all
     #[arg(long, short, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
@@ -97,9 +103,17 @@ pub(crate) struct Run {
     /// After a success, skips the command for this time
     #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = ["permits", "read"])]
     pub(crate) idempotent: Option<Duration>,
-    /// The program and its arguments. No shell reads them
-    #[arg(last = true, required = true)]
-    pub(crate) command: Vec<OsString>,
+    /// Names the saved result. An annotated function with this `name` or path shares it
+    #[arg(long, requires = "idempotent", default_value = "distlock run")]
+    pub(crate) name: String,
+    /// The exit code if the lock is busy
+    #[arg(long, short = 'E', value_name = "CODE", default_value_t = BUSY)]
+    pub(crate) conflict_exit_code: u8,
+    /// Prints nothing if the lock is busy or the work is done. Errors are still printed
+    #[arg(long, short)]
+    pub(crate) quiet: bool,
+    #[command(flatten)]
+    pub(crate) program: Program,
 }
 
 #[derive(Args)]
@@ -122,12 +136,23 @@ pub(crate) struct Schedule {
     /// How often a failing run is tried, over all machines
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) attempts: u32,
-    /// How long others wait after a crash
+    #[command(flatten)]
+    pub(crate) program: Program,
+}
+
+#[derive(Args)]
+pub(crate) struct Program {
+    /// How long the lock stays held after a crash. It is renewed while the command runs
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "30s")]
     pub(crate) ttl: Duration,
-    /// The program and its arguments. No shell reads them. It gets the due time in $DISTLOCK_DUE
-    #[arg(last = true, required = true)]
-    #[allow(clippy::doc_markdown, reason = "this comment is the help text")]
+    /// Stops a command that runs for longer than this
+    #[arg(long, value_name = "TIME", value_parser = limit)]
+    pub(crate) max_hold: Option<Duration>,
+    /// The time from SIGTERM to SIGKILL when the command is stopped. The end of the lease cuts it short
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "10s")]
+    pub(crate) kill_after: Duration,
+    /// The program and its arguments. No shell reads them. Options of distlock stand before it
+    #[arg(trailing_var_arg = true, required = true)]
     pub(crate) command: Vec<OsString>,
 }
 
@@ -165,7 +190,7 @@ pub(crate) struct Store {
 impl Arguments {
     /// Exits on a mistake. clap would quote it, and it may be a URL with a password in the wrong place.
     pub(crate) fn read() -> Arguments {
-        Arguments::try_parse().unwrap_or_else(|error| {
+        Arguments::try_parse().and_then(Arguments::with_key_checked).unwrap_or_else(|error| {
             if !error.use_stderr() {
                 error.exit();
             }
@@ -176,6 +201,23 @@ impl Arguments {
             text.lines().for_each(|line| eprintln!("{}", printable(line)));
             std::process::exit(error.exit_code())
         })
+    }
+
+    /// A key that begins with `-` stands after `--`. Any other key there is the program of `run $UNSET -- program argument`.
+    fn with_key_checked(mut self) -> Result<Arguments, clap::Error> {
+        if let Command::Run(Run { key, program, .. }) | Command::Schedule(Schedule { key, program, .. }) =
+            &mut self.command
+            && std::env::args_os().skip_while(|argument| argument != "--").count() > program.command.len() + 1
+        {
+            if !key.starts_with('-') {
+                let text = "the key is missing before `--`; check the variable that it comes from";
+                return Err(Arguments::command().error(ErrorKind::MissingRequiredArgument, text));
+            }
+            if program.command.len() > 1 && program.command.first().is_some_and(|first| first == "--") {
+                program.command.remove(0);
+            }
+        }
+        Ok(self)
     }
 }
 
@@ -210,4 +252,11 @@ pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
 
 fn duration(text: &str) -> Result<Duration, String> {
     distlock_duration::parse_or_seconds(text).map_err(|problem| format!("it {problem}"))
+}
+
+/// To `timeout`, 0 means no limit. Here it would stop every command at once.
+fn limit(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?)
+        .filter(|time| !time.is_zero())
+        .ok_or_else(|| "it is 0; leave the option out for no limit".to_owned())
 }

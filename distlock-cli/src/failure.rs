@@ -9,10 +9,10 @@ use crate::escape::printable;
 pub(crate) const NEGATIVE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
 /// `EX_TEMPFAIL` of `sysexits.h`.
-const BUSY: u8 = 75;
+pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
 /// As for `env` and `timeout`.
-const FAILED: u8 = 125;
+pub(crate) const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
 const NAMES: [(&str, &str); 11] = [
@@ -51,8 +51,13 @@ impl Failure {
         Failure { code, text: None }
     }
 
+    pub(crate) fn is_busy(&self) -> bool {
+        self.code == BUSY
+    }
+
+    /// A command may exit with the same code, but that has no text.
     pub(crate) fn is_lost(&self) -> bool {
-        self.code == LOST
+        self.code == LOST && self.text.is_some()
     }
 
     pub(crate) fn into_text(self) -> String {

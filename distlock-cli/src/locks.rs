@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, SystemTime};
 
 use distlock::LockManager;
-use distlock::store::Lock;
+use distlock::store::{Holder, Lock};
 use serde_json::{Value, json};
 
 use crate::escape::printable;
@@ -15,6 +15,9 @@ use crate::failure::{Failure, NEGATIVE, Outcome, note};
 use crate::output::{Output, timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often `revoke --wait` asks.
+const POLL: Duration = Duration::from_millis(250);
 
 /// Clears the terminal.
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
@@ -74,10 +77,15 @@ pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, outp
     output.print(json, text).map(|()| 0)
 }
 
-pub(crate) async fn revoke(locks: &LockManager, key: &str, output: Output) -> Outcome {
+pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: Output) -> Outcome {
     let holders = locks.revoke(key).await?;
     let json = || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
     output.print(json, || text::revoked(key, &holders))?;
+    // A revoked lease isn't renewed, so this takes at most one ttl.
+    let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
+    while wait && locks.status(key).await?.holders.iter().any(is_revoked) {
+        tokio::time::sleep(POLL).await;
+    }
     Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 

@@ -29,7 +29,6 @@ fn main() -> ExitCode {
     }
     let arguments = Arguments::read();
     log(arguments.verbose, matches!(arguments.command, Command::Migrate));
-    // The parent-death signal of a command is tied to the thread that starts it, so that has to be this one.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
         let outcome = runtime.block_on(execute(arguments));
@@ -48,13 +47,11 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
         #[cfg(unix)]
         Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
-        Command::Run(_) | Command::Schedule(_) => {
-            Err(Failure::new("`run` and `schedule` need the process groups of Unix"))
-        }
+        Command::Run(_) | Command::Schedule(_) => Err(Failure::new("`run` and `schedule` need Unix")),
         Command::List { prefix, watch: false } => locks::list(&store.connect().await?, &prefix, output).await,
         Command::List { prefix, watch: true } => locks::watch(&store.connect().await?, &prefix, output).await,
         Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
-        Command::Revoke { key } => locks::revoke(&store.connect().await?, &key, output).await,
+        Command::Revoke { key, wait } => locks::revoke(&store.connect().await?, &key, wait, output).await,
         Command::Forget { key } => locks::forget(&store.connect().await?, &key, output).await,
         Command::Migrate => locks::migrate(&store.connect().await?, output).await,
         Command::Doctor => doctor::doctor(&store.builder()?.build_lazy()?, output).await,

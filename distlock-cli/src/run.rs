@@ -1,36 +1,39 @@
 //! `run`: gets the lock, and passes signals on to the command.
 
 mod job;
-mod group;
 mod schedule;
 pub(crate) mod supervisor;
+mod descendants;
 mod signals;
-mod terminal;
 
 use std::cell::{Cell, OnceCell};
-use std::pin::pin;
+use std::convert::Infallible;
+use std::io::{self, IsTerminal};
+use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use distlock::{Lease, LockError, LockManager, LockManagerBuilder, LockRequest, LostReason, Mode, OnLost};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
 
-use self::group::Job;
+use self::job::{Job, Phase};
 pub(crate) use self::schedule::schedule;
-use self::signals::{Signals, end_by, exit_code, suspend};
+use self::signals::{Signals, code_of, end_by, exit_code};
 use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
-
-/// Saved results have this name, so an annotated function never takes one for its own.
-const NAME: &str = "distlock run";
 
 /// How long a release may take after the store has failed once.
 const LAST_REQUESTS: Duration = Duration::from_secs(3);
 
-#[derive(Clone, Copy)]
-enum Phase {
-    Waiting,
-    Running(Pid),
-    Ended,
+/// A shorter wait isn't worth a line.
+const NOTICEABLE: Duration = Duration::from_secs(1);
+
+struct Call<'a> {
+    locks: &'a LockManager,
+    run: &'a Run,
+    phase: Cell<Phase>,
+    /// The signal that has ended the command or the wait, or an interrupt that the command may have answered with 130.
+    signal: Cell<Option<i32>>,
 }
 
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
@@ -38,36 +41,25 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     // The wait also covers an outage at the start.
     let locks =
         if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };
-    let (mut signals, phase) = (Signals::listen()?, Cell::new(Phase::Waiting));
-    let mut was_interrupted = false;
-    let outcome = {
-        let mut call = pin!(call(&locks, &run, &phase));
-        loop {
-            let signal = tokio::select! {
-                biased;
-                outcome = &mut call => break outcome,
-                signal = signals.next() => signal,
-            };
-            was_interrupted |= signal == Signal::INT;
-            match (phase.get(), signal) {
-                (Phase::Running(group), _) => drop(kill_process_group(group, signal)),
-                (_, Signal::TSTP) => suspend(),
-                (Phase::Ended, _) | (_, Signal::WINCH) => {}
-                (Phase::Waiting, _) => break Ok(exit_code(signal.as_raw())),
-            }
-        }
+    let mut signals = Signals::listen()?;
+    let call = Call { locks: &locks, run: &run, phase: Cell::new(Phase::Waiting), signal: Cell::new(None) };
+    let outcome = tokio::select! {
+        biased;
+        outcome = call.forward(&mut signals) => outcome,
+        outcome = call.locked() => outcome,
+        never = call.announce_wait() => match never {},
     };
     // Without its result the job would run again, so that gets as long as the lease may last.
-    let has_result = run.idempotent.is_some() && matches!((phase.get(), &outcome), (Phase::Ended, Ok(0)));
+    let has_result = run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
     tokio::select! {
-        () = locks.shutdown(if has_result { run.ttl.max(LAST_REQUESTS) } else { LAST_REQUESTS }) => {}
-        () = async { while [Signal::WINCH, Signal::TSTP].contains(&signals.next().await) {} }, if has_result => {
+        () = locks.shutdown(if has_result { run.program.ttl.max(LAST_REQUESTS) } else { LAST_REQUESTS }) => {}
+        () = async { while signals.next().await == Signal::WINCH {} }, if has_result => {
             note("the result may not be saved");
         }
     }
     let code = outcome.unwrap_or_else(Failure::report);
-    if was_interrupted && code == exit_code(Signal::INT.as_raw()) {
-        end_by(Signal::INT);
+    if let Some(signal) = call.signal.get().filter(|signal| code == exit_code(*signal)) {
+        end_by(signal);
     }
     Ok(code)
 }
@@ -80,38 +72,87 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     Ok(builder)
 }
 
-async fn call(locks: &LockManager, run: &Run, phase: &Cell<Phase>) -> Outcome {
-    let held = OnceCell::new();
-    let work = async {
-        let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
-        let job = Job { command: &run.command, ttl: run.ttl, due: None };
-        let ended = job::run(&job, held.get_or_init(|| lease), |group| phase.set(Phase::Running(group))).await;
-        phase.set(Phase::Ended);
-        // Only a success is saved.
-        ended.and_then(|code| if code == 0 { Ok(()) } else { Err(Failure::silent(code)) })
-    };
-    let request = request(locks, run);
-    let outcome = match run.idempotent {
-        Some(keep) => request.idempotent(keep).name(NAME).run(work).await,
-        None => request.run(work).await,
-    };
-    match (held.get().map(Lease::ensure_held), outcome) {
-        (Some(Err(lost @ LockError::Lost { reason, .. })), _) if reason != LostReason::Released => Err(lost.into()),
-        (None, Ok(())) => {
-            note(&format!("the command didn't run, because `{}` is done; `distlock forget` undoes that", run.key));
-            Ok(0)
+impl Call<'_> {
+    /// Returns only if a signal ends the wait.
+    async fn forward(&self, signals: &mut Signals) -> Outcome {
+        loop {
+            let signal = signals.next().await;
+            match self.phase.get() {
+                Phase::Running(supervisor) => {
+                    let _ = kill_process(supervisor, signal);
+                    self.signal.set(self.signal.get().or((signal == Signal::INT).then_some(signal.as_raw())));
+                }
+                Phase::Waiting if signal != Signal::WINCH => {
+                    self.signal.set(Some(signal.as_raw()));
+                    return Ok(exit_code(signal.as_raw()));
+                }
+                Phase::Waiting | Phase::Ended => {}
+            }
         }
-        (_, outcome) => outcome.map(|()| 0),
     }
-}
 
-fn request(locks: &LockManager, run: &Run) -> LockRequest {
-    // The job ends the command itself, and the lock is released only after that.
-    let request = locks.lock(&run.key).ttl(run.ttl).on_lost(OnLost::Finish);
-    let request = run.wait.filter(|wait| !wait.is_zero()).into_iter().fold(request, LockRequest::wait);
-    match run.permits {
-        Some(permits) => request.permits(permits),
-        None if run.read => request.mode(Mode::Read),
-        None => request.fencing_token(true),
+    async fn locked(&self) -> Outcome {
+        let Call { run, .. } = self;
+        let held = OnceCell::new();
+        let work = async {
+            let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
+            self.execute(held.get_or_init(|| lease)).await
+        };
+        let outcome = match run.idempotent {
+            Some(keep) => self.request().idempotent(keep).name(&run.name).run(work).await,
+            None => self.request().run(work).await,
+        };
+        match (held.get().map(Lease::ensure_held), outcome) {
+            (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
+            (Some(Err(lost @ LockError::Lost { reason, .. })), _) if reason != LostReason::Released => Err(lost.into()),
+            (None, Ok(_)) => {
+                let text =
+                    format!("the command didn't run, because `{}` is done; `distlock forget` undoes that", run.key);
+                Ok(self.skipped(&text, 0))
+            }
+            (None, Err(busy)) if busy.is_busy() => Ok(self.skipped(&busy.into_text(), run.conflict_exit_code)),
+            (_, outcome) => outcome.map(|_| 0),
+        }
+    }
+
+    /// Only a success is saved. It is a `Value`, so that the result of any function with the same `--name` can be read.
+    async fn execute(&self, lease: &Lease) -> Result<Value, Failure> {
+        let status = Job { program: &self.run.program, lease, due: None }.run(&self.phase).await?;
+        self.signal.set(status.signal().or(self.signal.get()));
+        if status.success() { Ok(Value::Null) } else { Err(Failure::silent(code_of(status))) }
+    }
+
+    fn request(&self) -> LockRequest {
+        let Call { locks, run, .. } = self;
+        // The job ends the command itself, and the lock is released only after that.
+        let request = locks.lock(&run.key).ttl(run.program.ttl).on_lost(OnLost::Finish);
+        let request = run.wait.filter(|wait| !wait.is_zero()).into_iter().fold(request, LockRequest::wait);
+        match run.permits {
+            Some(permits) => request.permits(permits),
+            None if run.read => request.mode(Mode::Read),
+            None => request.fencing_token(true),
+        }
+    }
+
+    fn skipped(&self, why: &str, code: u8) -> u8 {
+        if !self.run.quiet {
+            note(why);
+        }
+        code
+    }
+
+    /// Tells a person at a terminal why nothing happens.
+    async fn announce_wait(&self) -> Infallible {
+        let Call { locks, run, phase, .. } = self;
+        if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
+            tokio::time::sleep(NOTICEABLE).await;
+            let status = if phase.get() == Phase::Waiting { locks.status(&run.key).await.ok() } else { None };
+            let holder =
+                status.and_then(|status| Some(format!(", which is held by {}", status.holders.first()?.owner)));
+            if phase.get() == Phase::Waiting {
+                note(&format!("waiting for lock `{}`{}", run.key, holder.unwrap_or_default()));
+            }
+        }
+        std::future::pending().await
     }
 }

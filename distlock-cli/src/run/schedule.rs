@@ -5,11 +5,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use distlock::{JobRun, LockError, OnLost, Schedule};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Signal, kill_process};
 
-use super::group::Job;
-use super::job;
-use super::signals::{Signals, suspend};
+use super::job::{Job, Phase};
+use super::signals::{Signals, code_of};
 use crate::arguments::{self, Store};
 use crate::failure::{Outcome, note};
 
@@ -27,10 +26,10 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         }
         connected => connected?,
     };
-    let (mut signals, running) = (Signals::listen()?, Cell::new(None));
+    let (mut signals, phase) = (Signals::listen()?, Cell::new(Phase::Waiting));
     // The job ends the command itself, and the lock is released only after that.
-    let request = locks.lock(&arguments.key).ttl(arguments.ttl).on_lost(OnLost::Finish).fencing_token(true);
-    let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &running)));
+    let request = locks.lock(&arguments.key).ttl(arguments.program.ttl).on_lost(OnLost::Finish).fencing_token(true);
+    let mut schedule = pin!(request.schedule(times, |due| run(&arguments, due, &phase)));
     let (mut shutdown, mut is_ending) = (pin!(locks.shutdown(DEADLINE)), false);
     loop {
         // The signal and the shutdown come first, so that a command that the signal ends counts as interrupted, and not as failed.
@@ -41,14 +40,12 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
             ended = &mut schedule => break ended?,
         };
         is_ending |= ENDING.contains(&signal);
-        match running.get() {
-            Some(group) => drop(kill_process_group(group, signal)),
-            None if signal == Signal::TSTP => suspend(),
-            None => {}
+        if let Phase::Running(supervisor) = phase.get() {
+            let _ = kill_process(supervisor, signal);
         }
     }
     // Without its outcome the job would run again, so that gets as long as the lease may last.
-    let _ = tokio::time::timeout(arguments.ttl, shutdown).await;
+    let _ = tokio::time::timeout(arguments.program.ttl, shutdown).await;
     Ok(0)
 }
 
@@ -60,12 +57,10 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     Ok(arguments.start_within.into_iter().fold(times.attempts(arguments.attempts), Schedule::start_within))
 }
 
-async fn run(arguments: &arguments::Schedule, run: JobRun, running: &Cell<Option<Pid>>) -> Result<(), String> {
-    let job = Job { command: &arguments.command, ttl: arguments.ttl, due: Some(run.due) };
+async fn run(arguments: &arguments::Schedule, run: JobRun, phase: &Cell<Phase>) -> Result<(), String> {
+    let job = Job { program: &arguments.program, lease: &run.lease, due: Some(run.due) };
     loop {
-        let ended = job::run(&job, &run.lease, |group| running.set(Some(group))).await;
-        running.set(None);
-        let failure = match ended {
+        let failure = match job.run(phase).await.map(code_of) {
             Ok(0) => return Ok(()),
             Ok(code) => return Err(format!("the command exited with {code}")),
             Err(failure) if failure.is_lost() => failure.into_text(),
@@ -73,7 +68,7 @@ async fn run(arguments: &arguments::Schedule, run: JobRun, running: &Cell<Option
         };
         note(&format!("{failure}; it will run again"));
         // The lease is about to end, and then any machine repeats the run. But a late renewal may still succeed.
-        if tokio::time::timeout(arguments.ttl / 3, run.lease.stopping()).await.is_ok() {
+        if tokio::time::timeout(arguments.program.ttl / 3, run.lease.stopping()).await.is_ok() {
             return Err(failure);
         }
     }

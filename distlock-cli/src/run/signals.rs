@@ -1,23 +1,17 @@
 //! The signals that are passed on to the command.
 
 use std::future::poll_fn;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::{io, mem, ptr};
 
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tokio::signal::unix::{self, SignalKind};
 
-pub(super) const FORWARDED: [Signal; 9] = [
-    Signal::HUP,
-    Signal::INT,
-    Signal::QUIT,
-    Signal::TERM,
-    Signal::USR1,
-    Signal::USR2,
-    Signal::ALARM,
-    Signal::TSTP,
-    Signal::WINCH,
-];
+pub(super) const FORWARDED: [Signal; 8] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::ALARM, Signal::WINCH];
 
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
@@ -46,25 +40,44 @@ fn is_ignored(signal: Signal) -> bool {
     }
 }
 
-pub(super) fn ignore(signal: Signal) {
+/// Whether this process has inherited an ignored SIGPIPE, as from systemd. Rust ignores it before `main`, and resets it for a child.
+static IGNORES_SIGPIPE: AtomicBool = AtomicBool::new(false);
+
+// SAFETY: the function makes one system call and sets an atomic, which needs nothing that is set up later.
+#[cfg(target_os = "linux")]
+#[unsafe(link_section = ".init_array")]
+#[used]
+static BEFORE_MAIN: extern "C" fn() = {
+    extern "C" fn read_sigpipe() {
+        IGNORES_SIGPIPE.store(is_ignored(Signal::PIPE), Ordering::Relaxed);
+    }
+    read_sigpipe
+};
+
+/// Call it between fork and exec.
+pub(super) fn pass_on_sigpipe() {
+    if IGNORES_SIGPIPE.load(Ordering::Relaxed) {
+        // SAFETY: this installs no handler.
+        unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
+    }
+}
+
+/// Ends this process by the signal. Only so does a shell take Ctrl-C as the end of its script, and systemd SIGTERM as a clean stop.
+pub(super) fn end_by(signal: i32) {
+    // A core dump of this process would replace the command's. Linux ignores the limit if it hands dumps to a program.
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     // SAFETY: this installs no handler.
-    unsafe { libc::signal(signal.as_raw(), libc::SIG_IGN) };
+    unsafe {
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
 }
 
-pub(super) fn reset(signal: Signal) {
-    // SAFETY: this installs no handler.
-    unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
-}
-
-/// Ends this process by the signal. Only so does a shell take Ctrl-C as the end of its loop or script.
-pub(super) fn end_by(signal: Signal) {
-    reset(signal);
-    let _ = kill_process(getpid(), signal);
-}
-
-/// Stops this process, and returns when it is continued.
-pub(super) fn suspend() {
-    let _ = kill_process(getpid(), Signal::STOP);
+/// What a shell reports for this status.
+pub(super) fn code_of(status: ExitStatus) -> u8 {
+    status.signal().map(exit_code).or_else(|| status.code()?.try_into().ok()).unwrap_or(u8::MAX)
 }
 
 /// What a shell reports for a process that this signal has ended.

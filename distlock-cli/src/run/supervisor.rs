@@ -1,65 +1,119 @@
-//! A second process that kills the command's process group at a deadline, or when `distlock` is gone. So the command ends within its lease
-//! also if `distlock` is paused or killed.
+//! A second process, which is the command's parent. It kills the command and its descendants at a deadline, or when `distlock` is gone.
+//! So they end within the lease also if `distlock` is paused or killed.
 //!
-//! Its standard input is a socket with 64-bit numbers: a deadline in nanoseconds, the negative id of the group, or 0 for the end.
+//! The two share a socket. `distlock` sends 64-bit numbers: a deadline in nanoseconds, or [`STOP`]. The supervisor ends with a [`Report`].
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+mod process;
+mod program;
+mod relay;
+
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, kill_process_group};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::Pid;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::signals::{FORWARDED, ignore};
+pub(crate) use self::process::main;
+use super::signals::pass_on_sigpipe;
 
 const ARGUMENT: &str = "--supervise";
 
-/// A timer stops while the machine is suspended, so the supervisor reads the clock at least this often.
-const TICK: Duration = Duration::from_millis(250);
+/// Asks all descendants to end, by SIGTERM.
+const STOP: u64 = 0;
 
-/// The handle in `distlock`. If it is dropped without [`dismiss`](Self::dismiss), the group is killed.
+/// What has become of the command.
+pub(super) enum Report {
+    /// It has ended before the deadline, with this status of `wait`.
+    Ended(i32),
+    Killed,
+    /// It couldn't be started. This has the exit code and the message.
+    Failed(u8, String),
+}
+
+/// The handle in `distlock`. If it is dropped, the command is killed.
 pub(super) struct Supervisor {
+    pub(super) id: Pid,
     socket: UnixStream,
     deadline: Duration,
 }
 
 impl Supervisor {
-    pub(super) fn start() -> io::Result<Supervisor> {
+    /// `variables` are set for the command, or removed.
+    pub(super) fn start(
+        command: &[OsString],
+        variables: &[(&str, Option<String>)],
+        deadline: Duration,
+    ) -> io::Result<Supervisor> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
+        send(&socket, nanos(deadline))?;
         // The file may have been replaced during the wait.
         let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
-        let mut command = Command::new(program);
-        command.arg0("distlock").arg(ARGUMENT).process_group(0);
-        command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        Ok(Supervisor { socket, deadline: Duration::MAX })
+        let mut supervisor = Command::new(program);
+        supervisor.arg0("distlock").arg(ARGUMENT).arg(theirs.as_raw_fd().to_string()).args(command);
+        for (name, value) in variables {
+            supervisor.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
+        }
+        // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and takes no lock.
+        unsafe {
+            supervisor.pre_exec(move || {
+                pass_on_sigpipe();
+                Ok(fcntl_setfd(&theirs, FdFlags::empty())?)
+            });
+        }
+        Ok(Supervisor { id: Pid::from_child(&supervisor.spawn()?), socket, deadline })
     }
 
-    /// Returns what the command's process calls before `exec`, so that it never runs unsupervised.
-    pub(super) fn registration(&self) -> io::Result<impl Fn() -> io::Result<()> + use<>> {
-        let socket = self.socket.try_clone()?;
-        Ok(move || send(&socket, -i64::from(getpid().as_raw_nonzero().get())))
-    }
-
-    /// If the supervisor can't be told, `distlock` still keeps the deadline itself.
+    /// If the supervisor can't be told, it has ended, or it keeps the last deadline.
     pub(super) fn kill_at(&mut self, deadline: Duration) {
-        if self.deadline.abs_diff(deadline) >= Duration::from_millis(1) {
+        if self.deadline.abs_diff(deadline) >= Duration::from_millis(1) && send(&self.socket, nanos(deadline)).is_ok() {
             self.deadline = deadline;
-            let _ = send(&self.socket, deadline.as_nanos().try_into().unwrap_or(i64::MAX).max(1));
         }
     }
 
-    /// The group is empty, so its id may soon be another one's.
-    pub(super) fn dismiss(self) {
-        let _ = send(&self.socket, 0);
+    pub(super) fn stop(&self) {
+        let _ = send(&self.socket, STOP);
+    }
+
+    /// Call it when the supervisor has ended. Returns `None` if it was killed.
+    pub(super) fn report(mut self) -> Option<Report> {
+        let mut text = Vec::new();
+        // An error follows the report if the supervisor has left a deadline unread.
+        let _ = self.socket.read_to_end(&mut text);
+        Report::decode(str::from_utf8(&text).ok()?)
     }
 }
 
-fn send(mut socket: &UnixStream, message: i64) -> io::Result<()> {
+fn send(mut socket: &UnixStream, message: u64) -> io::Result<()> {
     socket.write_all(&message.to_ne_bytes())
+}
+
+fn nanos(deadline: Duration) -> u64 {
+    deadline.as_nanos().try_into().unwrap_or(u64::MAX).max(STOP + 1)
+}
+
+impl Report {
+    fn encode(&self) -> String {
+        match self {
+            Report::Ended(status) => status.to_string(),
+            Report::Killed => "killed".to_owned(),
+            Report::Failed(code, text) => format!("{code} {text}"),
+        }
+    }
+
+    fn decode(text: &str) -> Option<Report> {
+        Some(match text.split_once(' ') {
+            Some((code, text)) => Report::Failed(code.parse().ok()?, text.to_owned()),
+            None if text == "killed" => Report::Killed,
+            None => Report::Ended(text.parse().ok()?),
+        })
+    }
 }
 
 /// A clock that all processes share, and that goes on during a suspend. If it fails, every deadline has passed.
@@ -73,32 +127,4 @@ pub(super) fn now() -> Duration {
 
 pub(crate) fn is_this_process() -> bool {
     std::env::args_os().nth(1).is_some_and(|first| first == ARGUMENT)
-}
-
-pub(crate) fn main() -> ExitCode {
-    // A service manager signals all processes of a unit.
-    FORWARDED.into_iter().for_each(ignore);
-    let Ok(socket) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
-    if let Some(group) = supervise(&socket) {
-        let _ = kill_process_group(group, Signal::KILL);
-    }
-    ExitCode::SUCCESS
-}
-
-/// Returns the group when it has to be killed.
-fn supervise(mut socket: &UnixStream) -> Option<Pid> {
-    let (mut group, mut deadline, mut message) = (None, Duration::MAX, [0; 8]);
-    loop {
-        let timeout = deadline.saturating_sub(now()).clamp(Duration::from_millis(1), TICK);
-        // What has arrived counts first, so a late supervisor acts on the last deadline.
-        match socket.set_read_timeout(Some(timeout)).and_then(|()| socket.read_exact(&mut message)) {
-            Ok(()) => match i64::from_ne_bytes(message) {
-                0 => return None,
-                id @ ..0 => group = i32::try_from(id.unsigned_abs()).ok().and_then(Pid::from_raw),
-                nanos => deadline = Duration::from_nanos(nanos.unsigned_abs()),
-            },
-            Err(error) if error.kind() == ErrorKind::WouldBlock && (group.is_none() || now() < deadline) => {}
-            Err(_) => return group,
-        }
-    }
 }

@@ -43,7 +43,7 @@ async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
 async fn an_invalid_variable_is_named_unless_its_option_is_given() {
     for (variable, value, option, reason) in [
         ("DISTLOCK_TIMEOUT", "10M", "--timeout 1", "`m` for minutes"),
-        ("DISTLOCK_REPLICA_ACKS", "one", "--replica-acks 0", "digit"),
+        ("DISTLOCK_REPLICA_ACKS", "one", "--replica-acks 0", "whole number"),
         ("DISTLOCK_STORE_PREFIX", "\"shop:\" # ours", "--store-prefix a", "comment"),
         ("DISTLOCK_STORE_PREFIX", "billing\r:", "--store-prefix a", "carriage return"),
     ] {
@@ -64,7 +64,8 @@ async fn an_untidy_key_or_prefix_is_refused() {
         ("\"job\"", "quotes"),
     ] {
         for line in ["run", "run k --store-prefix"] {
-            let Ended { code, stdout, stderr } = output(distlock("memory://", line).args([text, "--", "echo"])).await;
+            let Ended { code, stdout, stderr, .. } =
+                output(distlock("memory://", line).args([text, "--", "echo"])).await;
             assert!(code == Some(2) && stdout.is_empty() && stderr.contains(cause), "`{line}` {text:?}: {stderr}");
             assert!(!stderr.contains('\r'), "{stderr:?}");
         }

@@ -11,30 +11,43 @@
 
 mod doctor;
 mod input;
+mod options;
 mod output;
 mod run;
 mod schedule;
+mod signals;
+mod terminal;
 
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::Stdio;
 
 use harness::eventually::{eventually, soon};
 use harness::server::Server;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_distlock");
+
+const MEMORY: &str = "memory://";
+
+/// Prints the id of a grandchild. Neither it nor the shell ends on SIGTERM.
+const STUBBORN: &str = "trap '' TERM; sleep 600 & echo $!; wait";
 
 fn distlock(url: &str, line: &str) -> Command {
     // A shell's background job inherits an ignored SIGINT.
     let mut command = Command::new("env");
     command.args(["--default-signal", BINARY]);
     command.env("DISTLOCK_URL", url).env("DISTLOCK_TIMEOUT", "60s").args(line.split(' ')).kill_on_drop(true);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    // Tests signal this group.
+    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
 struct Ended {
     code: Option<i32>,
+    signal: Option<Signal>,
     stdout: String,
     stderr: String,
 }
@@ -47,7 +60,12 @@ async fn output(command: &mut Command) -> Ended {
 async fn ended(child: Child) -> Ended {
     let output = soon("the end of the command", child.wait_with_output()).await.unwrap();
     let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-    Ended { code: output.status.code(), stdout, stderr }
+    Ended {
+        code: output.status.code(),
+        signal: output.status.signal().and_then(Signal::from_named_raw),
+        stdout,
+        stderr,
+    }
 }
 
 /// Starts a script under a lock, and returns when it has printed its first line.
@@ -61,4 +79,53 @@ async fn next_line(child: &mut Child) -> String {
     // A larger buffer would swallow the next line.
     let mut lines = BufReader::with_capacity(1, child.stdout.as_mut().unwrap()).lines();
     soon("a line", lines.next_line()).await.unwrap().expect("the command prints a line")
+}
+
+fn pid(child: &Child) -> Pid {
+    Pid::from_raw(child.id().unwrap().cast_signed()).unwrap()
+}
+
+fn signal(child: &Child, signal: Signal) {
+    kill_process(pid(child), signal).unwrap();
+}
+
+fn children(parent: Pid) -> Vec<Pid> {
+    let ids = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap_or_default();
+    ids.split_whitespace().map(|id| Pid::from_raw(id.parse().unwrap()).unwrap()).collect()
+}
+
+/// Returns the supervisor when it has left the group of `distlock`.
+async fn supervisor(child: &Child) -> Pid {
+    let id = children(pid(child))[0];
+    eventually("the supervisor's session", async || rustix::process::getsid(Some(id)) == Ok(id)).await;
+    id
+}
+
+/// The letter that `ps` shows, or `Z` for a process that is gone.
+fn state(id: &str) -> char {
+    let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    status.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('Z')
+}
+
+async fn until_state(id: &str, wanted: char) {
+    eventually(&format!("process {id} to be {wanted}"), async || state(id) == wanted).await;
+}
+
+/// An empty folder that is deleted on drop.
+struct Folder(PathBuf);
+
+impl Folder {
+    fn new() -> Folder {
+        static NUMBER: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+        let name = format!("cli-{}-{}", std::process::id(), NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+        let folder = Folder(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
+        std::fs::create_dir_all(&folder.0).unwrap();
+        folder
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
 }

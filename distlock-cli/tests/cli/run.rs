@@ -1,28 +1,11 @@
 //! `run` and its processes.
 
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-const MEMORY: &str = "memory://";
-
-/// Prints the id of a grandchild. Neither it nor the shell ends on SIGTERM.
-const STUBBORN: &str = "trap '' TERM; sleep 600 & echo $!; wait";
-
-fn signal(child: &Child, signal: Signal) {
-    kill_process(Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
-}
-
-/// The letter that `ps` shows, or `Z` for a process that is gone.
-fn state(id: &str) -> char {
-    let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    status.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('Z')
-}
-
-async fn until_state(id: &str, wanted: char) {
-    eventually(&format!("process {id} to be {wanted}"), async || state(id) == wanted).await;
-}
+/// Prints the id of a process that has left its session and its parent, and ignores SIGTERM.
+const DAEMON: &str = r#"(setsid sh -c 'trap "" TERM; echo $$; exec sleep 600' &); sleep 600"#;
 
 #[tokio::test]
 async fn arguments_streams_and_status_pass_through() {
@@ -33,7 +16,7 @@ async fn arguments_streams_and_status_pass_through() {
         .spawn()
         .unwrap();
     child.stdin.take().unwrap().write_all(b"in|").await.unwrap();
-    let Ended { code, stdout, stderr } = ended(child).await;
+    let Ended { code, stdout, stderr, .. } = ended(child).await;
     assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n"));
 }
 
@@ -57,37 +40,27 @@ async fn each_failure_has_its_exit_code() {
         (&closed, "run k -- echo", 125, "could not connect"),
         (&closed, "run k --wait 0.3 -- echo", 125, "could not acquire"),
     ] {
-        let Ended { code: found, stdout, stderr } = output(&mut distlock(url, line)).await;
+        let Ended { code: found, stdout, stderr, .. } = output(&mut distlock(url, line)).await;
         assert!(found == Some(code) && stdout.is_empty() && stderr.contains(said), "`{line}`: {found:?} {stderr}");
     }
 }
 
 #[tokio::test]
-async fn signals_reach_the_command() {
-    let (mut child, _) = script(MEMORY, "k", "trap 'echo reloaded' USR1; echo; while :; do sleep 0.1; done").await;
-    signal(&child, Signal::USR1);
-    assert_eq!(next_line(&mut child).await, "reloaded");
-    signal(&child, Signal::TERM);
-    assert_eq!(ended(child).await.code, Some(128 + 15));
-}
-
-#[tokio::test]
-async fn an_ignored_signal_stays_ignored() {
-    let mut nohup = Command::new("nohup");
-    nohup.args([BINARY, "--url", MEMORY, "run", "k", "--", "sh", "-c", "kill -HUP $PPID $$; echo alive"]);
-    assert_eq!(output(nohup.stdout(Stdio::piped()).stderr(Stdio::piped())).await.stdout, "alive\n");
-}
-
-#[tokio::test]
-async fn a_signal_ends_the_wait() {
-    let server = Server::start().await;
-    let (_holder, _) = script(&server.url(), "k", "echo; cat").await;
-    let waiter = distlock(&server.url(), "run k --wait 1h -- echo ran").spawn().unwrap();
-    let waits = async || output(&mut distlock(&server.url(), "show k")).await.stdout.contains("WAITER");
-    eventually("the waiter", waits).await;
-    signal(&waiter, Signal::TERM);
-    let Ended { code, stdout, .. } = ended(waiter).await;
-    assert_eq!((code, stdout.as_str(), waits().await), (Some(128 + 15), "", false));
+async fn a_script_that_cannot_start_names_its_interpreter() {
+    let folder = Folder::new();
+    for (line, said) in
+        [(r"#!/bin/sh\r", r"`/bin/sh\r` ends in a carriage return"), ("#! /no/sh -e", "`/no/sh` doesn't exist")]
+    {
+        // Another process writes the script, because a file that a fork of this one has open can't be executed.
+        let mut write = Command::new("sh");
+        write.args(["-c", r#"printf "$0\n" > job; chmod +x job"#, line]).current_dir(&folder.0).status().await.unwrap();
+        for program in ["./job", "job"] {
+            let mut command = distlock(MEMORY, &format!("run k {program}"));
+            command.current_dir(&folder.0).env("PATH", format!("{}:/usr/bin:/bin", folder.0.display()));
+            let Ended { code, stderr, .. } = output(&mut command).await;
+            assert!(code == Some(127) && stderr.contains(said), "{program}: {stderr}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -105,24 +78,79 @@ async fn the_lock_covers_background_processes() {
 }
 
 #[tokio::test]
-async fn the_group_ends_with_a_killed_distlock() {
+async fn a_daemon_outlives_the_command_and_holds_no_lock() {
+    for daemon in ["setsid sleep 600", "set -m; sleep 600"] {
+        let mut command = distlock(MEMORY, "run k bash -c");
+        let Ended { code, stdout, .. } = output(command.arg(format!("{daemon} >&- 2>&- & echo $!"))).await;
+        assert!(code == Some(0) && state(stdout.trim()) != 'Z', "{daemon}");
+        kill_process(Pid::from_raw(stdout.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_descendants_end_with_a_killed_distlock() {
     let (child, grandchild) = script(MEMORY, "k --ttl 1h", STUBBORN).await;
     signal(&child, Signal::KILL);
     until_state(&grandchild, 'Z').await;
 }
 
 #[tokio::test]
+async fn a_daemon_ends_with_a_killed_process_group() {
+    let (child, daemon) = script(MEMORY, "k --ttl 1h", DAEMON).await;
+    supervisor(&child).await;
+    kill_process_group(pid(&child), Signal::KILL).unwrap();
+    until_state(&daemon, 'Z').await;
+}
+
+/// Each process starts the next one and exits. All have the output open, and they end by themselves if the test fails.
+#[tokio::test]
+async fn a_forking_command_does_not_escape() {
+    let text = "exec 3<&0; next() { read -t 0 <&3 || next & }; next; next; echo; sleep 600";
+    let mut child = distlock(MEMORY, "run k --ttl 1h bash -c").arg(text).spawn().unwrap();
+    next_line(&mut child).await;
+    let _input = child.stdin.take();
+    signal(&child, Signal::KILL);
+    assert_eq!(ended(child).await.signal, Some(Signal::KILL));
+}
+
+#[tokio::test]
 async fn the_command_ends_also_if_the_supervisor_is_killed() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "echo $$; exec sleep 600").await;
-    let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", child.id().unwrap())).unwrap();
-    let supervisor = children.split_whitespace().find(|id| *id != shell).unwrap();
-    kill_process(Pid::from_raw(supervisor.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+    // A paused `distlock` can't step in.
+    signal(&child, Signal::STOP);
+    kill_process(supervisor(&child).await, Signal::KILL).unwrap();
     signal(&child, Signal::KILL);
     until_state(&shell, 'Z').await;
 }
 
 #[tokio::test]
-async fn the_group_ends_while_distlock_is_paused() {
+async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
+    let mut wrapper = Command::new("sh");
+    wrapper.args(["-c", "sleep 600 >&- 2>&- & echo $!; exec \"$@\"", "sh", BINARY, "--url", MEMORY]);
+    wrapper.args(["run", "k", "sh", "-c", DAEMON]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = wrapper.kill_on_drop(true).spawn().unwrap();
+    let (older, daemon) = (next_line(&mut child).await, next_line(&mut child).await);
+    let (older, supervisor) = children(pid(&child)).into_iter().partition::<Vec<_>, _>(|id| id.to_string() == older);
+    kill_process(supervisor[0], Signal::KILL).unwrap();
+    let Ended { signal, stderr, .. } = ended(child).await;
+    assert!(signal == Some(Signal::KILL) && stderr.contains("the supervisor was killed"), "{stderr}");
+    assert!(state(&daemon) == 'Z' && state(&older[0].to_string()) != 'Z');
+    kill_process(older[0], Signal::KILL).unwrap();
+}
+
+#[tokio::test]
+async fn a_long_suspension_kills_the_command_and_is_named() {
+    let (child, daemon) = script(MEMORY, "k --ttl 8s", DAEMON).await;
+    supervisor(&child).await;
+    kill_process_group(pid(&child), Signal::STOP).unwrap();
+    until_state(&daemon, 'Z').await;
+    kill_process_group(pid(&child), Signal::CONT).unwrap();
+    let Ended { code, stderr, .. } = ended(child).await;
+    assert!(code == Some(76) && stderr.contains("was suspended for") && stderr.contains("was killed"), "{stderr}");
+}
+
+#[tokio::test]
+async fn the_descendants_end_while_distlock_is_paused() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 10s", STUBBORN).await;
     signal(&child, Signal::STOP);
@@ -163,10 +191,11 @@ async fn a_success_is_saved_after_an_outage() {
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_distlock_by_the_signal() {
-    let (mut child, _) = script(MEMORY, "k", "echo; exec sleep 600").await;
-    signal(&child, Signal::INT);
-    assert_eq!(std::os::unix::process::ExitStatusExt::signal(&child.wait().await.unwrap()), Some(Signal::INT.as_raw()));
+async fn an_outage_ends_a_stubborn_daemon() {
+    let server = Server::start().await;
+    let (child, daemon) = script(&server.url(), "k --ttl 8s", DAEMON).await;
+    server.freeze();
+    assert_eq!((ended(child).await.code, state(&daemon)), (Some(76), 'Z'));
 }
 
 #[tokio::test]
@@ -180,7 +209,7 @@ async fn an_outage_asks_first_and_then_kills() {
 }
 
 #[tokio::test]
-async fn the_next_holder_finds_a_revoked_group_gone() {
+async fn the_next_holder_finds_a_revoked_command_gone() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 20s", STUBBORN).await;
     assert_eq!(output(&mut distlock(&server.url(), "revoke k")).await.code, Some(0));
@@ -196,28 +225,4 @@ async fn a_stopped_command_saves_no_success() {
     output(&mut distlock(&server.url(), "revoke k")).await;
     assert_eq!(ended(child).await.code, Some(76));
     assert_eq!(output(&mut distlock(&server.url(), "run k --idempotent 1h -- echo again")).await.stdout, "again\n");
-}
-
-#[tokio::test]
-async fn ctrl_z_suspends_both() {
-    let (child, shell) = script(MEMORY, "k --ttl 1h", "echo $$; exec cat").await;
-    signal(&child, Signal::TSTP);
-    until_state(&shell, 'T').await;
-    until_state(&child.id().unwrap().to_string(), 'T').await;
-    signal(&child, Signal::CONT);
-    assert_eq!(ended(child).await.code, Some(0));
-}
-
-/// `script` of util-linux provides the terminal. The shell behind the command needs it back. A shell ignores TTIN in `$(..)`.
-#[tokio::test]
-async fn a_command_can_read_the_terminal() {
-    let line =
-        format!("(trap '' TTIN; '{BINARY}' --url {MEMORY} run k -- sh -c 'read a; echo got $a'); read b; echo then $b");
-    let mut terminal = Command::new("script");
-    terminal.args(["-qec", &line, "/dev/null"]).env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = terminal.kill_on_drop(true).spawn().unwrap();
-    let mut input = child.stdin.take().unwrap();
-    input.write_all(b"one\ntwo\n").await.unwrap();
-    let stdout = ended(child).await.stdout;
-    assert!(stdout.contains("got one") && stdout.contains("then two"), "{stdout}");
 }

@@ -15,8 +15,7 @@ async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
     let mut child = command.arg("echo $DISTLOCK_DUE; sleep 600").spawn().unwrap();
     let due = humantime::parse_rfc3339(&next_line(&mut child).await).unwrap();
     let locks = LockManager::connect(server.url()).await.unwrap();
-    let pid = rustix::process::Pid::from_raw(child.id().unwrap().cast_signed()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    signal(&child, Signal::TERM);
     assert_eq!(child.wait().await.unwrap().code(), Some(0));
     assert_eq!(locks.job_status("job").await.unwrap().unwrap().last_due, None, "the interruption was saved");
 
@@ -68,4 +67,13 @@ async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
         line = next_line(&mut child).await;
     }
     assert_eq!(line, due);
+}
+
+#[tokio::test]
+async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
+    let server = Server::start().await;
+    let mut command = distlock(&server.url(), "schedule job --every 1s --max-hold 1s --kill-after 0 sleep 600");
+    let _child = command.spawn().unwrap();
+    let has_failed = async || output(&mut distlock(&server.url(), "show job")).await.stdout.contains("`--max-hold`");
+    eventually("`show` to tell of the failure", has_failed).await;
 }

@@ -1,0 +1,126 @@
+//! What the supervisor does.
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::FromRawFd;
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use rustix::process::{Signal, setsid};
+use tokio::io::Interest;
+use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::time::sleep;
+
+use super::program::Program;
+use super::relay::Relay;
+use super::{Report, STOP, now};
+use crate::failure::{FAILED, USAGE};
+use crate::run::descendants::{Descendants, ROUND};
+
+/// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So the supervisor looks this often.
+const TICK: Duration = Duration::from_millis(250);
+
+pub(crate) fn main() -> ExitCode {
+    let mut arguments = std::env::args_os().skip(2);
+    let Some(mut socket) = arguments.next().and_then(|number| inherited(number.to_str()?.parse().ok()?)) else {
+        return ExitCode::from(USAGE);
+    };
+    let command: Vec<_> = arguments.collect();
+    // The parent-death signal of the command is tied to the thread that starts it, so that has to be this one.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket, &command)));
+    let report = report.unwrap_or_else(|error| Report::Failed(FAILED, format!("the supervisor can't start: {error}")));
+    let _ = socket.write_all(report.encode().as_bytes());
+    ExitCode::SUCCESS
+}
+
+/// Takes the socket, and keeps it from the command.
+fn inherited(number: i32) -> Option<UnixStream> {
+    // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process knows of it.
+    unsafe { (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0).then(|| UnixStream::from_raw_fd(number)) }
+}
+
+async fn supervise(socket: &UnixStream, command: &[OsString]) -> io::Result<Report> {
+    let mut orders = Orders::new(socket)?;
+    let mut children = signal(SignalKind::child())?;
+    let mut relay = Relay::start().await?;
+    let descendants = Descendants::adopt()?;
+    if orders.is_overdue() {
+        return Ok(Report::Killed);
+    }
+    let program = match Program::start(command, descendants) {
+        Ok(program) => program,
+        Err(report) => return Ok(report),
+    };
+    // The command stays in the group of `distlock`, and no signal to that group reaches a process in another session. Another group
+    // wouldn't do: the kernel would take this process for a shell, and let Ctrl-Z stop a command that nobody can continue.
+    let _ = setsid();
+    Ok(tokio::select! {
+        report = watch(&program, &mut orders, &mut children) => report,
+        never = relay.forward_to(&program) => match never {},
+    })
+}
+
+async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Signal) -> Report {
+    let mut is_stopping = false;
+    while !orders.is_overdue() {
+        if orders.must_stop && !std::mem::replace(&mut is_stopping, true) {
+            program.descendants.signal(Signal::TERM);
+            program.descendants.signal(Signal::CONT);
+        }
+        // A daemon may outlive a command that has ended by itself, but not one that was stopped.
+        if let Some(status) = program.status().filter(|_| !is_stopping || program.descendants.list().is_empty()) {
+            return Report::Ended(status);
+        }
+        tokio::select! {
+            _ = children.recv() => {}
+            () = orders.arrival() => {}
+            () = sleep(orders.deadline.saturating_sub(now()).min(TICK)) => {}
+        }
+    }
+    // A process may fork while it is being listed, so this repeats. A process of another user can only be waited for.
+    loop {
+        let has_killed = program.kill();
+        if program.status().is_some() && !has_killed {
+            return Report::Killed;
+        }
+        sleep(if has_killed { ROUND } else { TICK }).await;
+    }
+}
+
+/// What `distlock` has sent.
+struct Orders {
+    socket: UnixStream,
+    /// The same socket, only to wait. Tokio wouldn't read what has arrived since it last polled.
+    readiness: tokio::net::UnixStream,
+    deadline: Duration,
+    must_stop: bool,
+}
+
+impl Orders {
+    fn new(socket: &UnixStream) -> io::Result<Orders> {
+        socket.set_nonblocking(true)?;
+        let readiness = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
+        Ok(Orders { socket: socket.try_clone()?, readiness, deadline: Duration::ZERO, must_stop: false })
+    }
+
+    async fn arrival(&self) {
+        let _ = self.readiness.readable().await;
+        // This error clears the readiness.
+        let _ = self.readiness.try_io::<()>(Interest::READABLE, || Err(ErrorKind::WouldBlock.into()));
+    }
+
+    /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue also if `distlock` is gone.
+    fn is_overdue(&mut self) -> bool {
+        let time = now();
+        let mut message = [0; 8];
+        loop {
+            match self.socket.read_exact(&mut message).map(|()| u64::from_ne_bytes(message)) {
+                Ok(STOP) => self.must_stop = true,
+                Ok(nanos) => self.deadline = Duration::from_nanos(nanos),
+                Err(error) => return error.kind() != ErrorKind::WouldBlock || time >= self.deadline,
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The command, as its parent sees it.
+
+use std::cell::Cell;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, getpid, kill_process};
+
+use super::Report;
+use crate::run::descendants::{Descendants, Process, reap};
+use crate::run::signals::pass_on_sigpipe;
+
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
+
+pub(super) struct Program {
+    pub(super) descendants: Descendants,
+    id: Pid,
+    /// The process group of `distlock`, in which the command starts.
+    shared_group: i32,
+    status: Cell<Option<i32>>,
+}
+
+impl Program {
+    pub(super) fn start(command: &[OsString], descendants: Descendants) -> Result<Program, Report> {
+        let name = command.first().map(OsString::as_os_str).unwrap_or_default();
+        let mut program = Command::new(name);
+        // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and takes no lock.
+        unsafe {
+            program.args(command.iter().skip(1)).pre_exec(|| {
+                // `pkill -9 -f distlock` ends both `distlock` and the supervisor.
+                #[cfg(target_os = "linux")]
+                rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+                pass_on_sigpipe();
+                Ok(())
+            });
+        }
+        let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
+        // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
+        let shared_group = unsafe { libc::getpgrp() };
+        Ok(Program { descendants, id, shared_group, status: Cell::new(None) })
+    }
+
+    /// Returns the status of `wait` once the command and its background processes have ended.
+    pub(super) fn status(&self) -> Option<i32> {
+        self.status.set(reap(self.id).or(self.status.get()));
+        let is_awaited = |process: &Process| process.parent == getpid().as_raw_pid() && self.is_member(process);
+        self.status.get().filter(|_| !self.descendants.list().iter().any(is_awaited))
+    }
+
+    /// Sends a signal to the command and its descendants, but for those that have it already, and for daemons.
+    pub(super) fn forward(&self, signal: Signal, has_reached_shared_group: bool) {
+        let all = self.descendants.list();
+        if all.is_empty() && !has_reached_shared_group {
+            self.signal_command(signal);
+        }
+        let has_it = |process: &Process| has_reached_shared_group && process.group == self.shared_group;
+        for process in all.iter().filter(|process| self.is_member(process) && !has_it(process)) {
+            let _ = kill_process(process.id, signal);
+        }
+    }
+
+    /// Returns whether SIGKILL has reached any process.
+    pub(super) fn kill(&self) -> bool {
+        self.signal_command(Signal::KILL);
+        self.descendants.signal(Signal::KILL)
+    }
+
+    /// This works also where no processes can be listed.
+    fn signal_command(&self, signal: Signal) {
+        if self.status.get().is_none() {
+            let _ = kill_process(self.id, signal);
+        }
+    }
+
+    /// A command such as `timeout` makes a group of its own. Any other group is a daemon's.
+    fn is_member(&self, process: &Process) -> bool {
+        [self.shared_group, self.id.as_raw_pid()].contains(&process.group)
+    }
+}
+
+fn not_started(name: &OsStr, error: &io::Error) -> Report {
+    let is_missing = error.kind() == io::ErrorKind::NotFound;
+    let cause = match interpreter(name).filter(|_| is_missing) {
+        Some(path) if path.ends_with('\r') => {
+            format!("its interpreter `{path}` ends in a carriage return; convert the script to Unix line endings")
+        }
+        Some(path) => format!("its interpreter `{path}` doesn't exist"),
+        None if name.as_encoded_bytes().contains(&b' ') => {
+            format!("{error}; no shell reads it, so write `sh -c '..'` for one")
+        }
+        None => error.to_string(),
+    };
+    let code = if is_missing { NOT_FOUND } else { NOT_EXECUTABLE };
+    Report::Failed(code, format!("`{}` can't be run: {cause}", name.display()))
+}
+
+/// The path after the `#!` of a script.
+fn interpreter(name: &OsStr) -> Option<String> {
+    let file = if name.as_encoded_bytes().contains(&b'/') {
+        Path::new(name).to_owned()
+    } else {
+        std::env::split_paths(&std::env::var_os("PATH")?).map(|folder| folder.join(name)).find(|file| file.is_file())?
+    };
+    let mut start = Vec::new();
+    File::open(Some(file).filter(|file| file.is_file())?).ok()?.take(256).read_to_end(&mut start).ok()?;
+    let line = String::from_utf8_lossy(start.strip_prefix(b"#!")?);
+    line.trim_start_matches([' ', '\t']).split([' ', '\t', '\n']).next().map(str::to_owned)
+}
