@@ -88,3 +88,13 @@ async fn a_capital_m_is_no_unit() {
         assert!(code == Some(2) && stderr.contains("write `m` for minutes"), "{option}: {stderr}");
     }
 }
+
+#[tokio::test]
+async fn a_line_break_in_a_refused_password_is_named() {
+    let server = harness::postgres::Postgres::options().password("zq1zq").start().await;
+    let url = format!("postgres://postgres@{}/postgres", server.address());
+    for (password, is_named) in [("zq1zq\r", true), ("zq2zq", false)] {
+        let Ended { code, stderr, .. } = output(distlock(&url, "migrate").env("PGPASSWORD", password)).await;
+        assert!(code == Some(125) && stderr.contains("line break") == is_named && !stderr.contains("zq"), "{stderr}");
+    }
+}

@@ -68,7 +68,7 @@ impl Target {
         let tls = MakeTlsConnect::<S>::make_tls_connect(&mut tls, &host.name)
             .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
         let (client, mut connection) =
-            config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, address))?;
+            config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, config, address))?;
         let notified = wakeups.clone();
         let driver = tokio::spawn(poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {

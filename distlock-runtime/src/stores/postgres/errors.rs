@@ -22,7 +22,12 @@ pub(crate) fn explain(error: Error, address: &str) -> StoreError {
 }
 
 /// Explains why there is no connection. Nothing was sent.
-pub(super) fn explain_connect(error: Error, address: &str) -> StoreError {
+pub(super) fn explain_connect(error: Error, config: &tokio_postgres::Config, address: &str) -> StoreError {
+    let has_line_break = matches!(config.get_password(), Some([.., b'\r' | b'\n']));
+    if has_line_break && error.code() == Some(&SqlState::INVALID_PASSWORD) {
+        let text = format!("{address} refused the password, which ends in a line break; remove that where it is set");
+        return StoreError::permanent(text).with_source(error);
+    }
     let cause = error.source().map(ToString::to_string);
     match cause {
         Some(cause) if error.as_db_error().is_none() => {
