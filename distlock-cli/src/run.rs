@@ -126,7 +126,7 @@ impl Call<'_> {
         let Call { locks, run, .. } = self;
         // The job ends the command itself, and the lock is released only after that.
         let request = locks.lock(&run.key).ttl(run.program.ttl).on_lost(OnLost::Finish);
-        let request = run.wait.filter(|wait| !wait.is_zero()).into_iter().fold(request, LockRequest::wait);
+        let request = run.wait.into_iter().fold(request, LockRequest::wait);
         match run.permits {
             Some(permits) => request.permits(permits),
             None if run.read => request.mode(Mode::Read),

@@ -286,7 +286,7 @@ impl Options {
         }
         self.wait.map_or(Ok(()), check_wait)?;
         // A call with a `retry` of its own has said how long it tries.
-        let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none()));
+        let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none())).filter(|wait| !wait.is_zero());
         if let Some(keep) = self.idempotent.filter(|keep| !(Options::MIN_KEEP..=Options::MAX_KEEP).contains(keep)) {
             let reason = format!("{keep:?}; a result is kept for 1 s to 365 days");
             return Err(LockError::InvalidOption { option: "idempotent", reason });
@@ -321,8 +321,8 @@ fn check_ttl(ttl: Duration) -> Result<(), LockError> {
 }
 
 fn check_wait(wait: Duration) -> Result<(), LockError> {
-    if wait > Options::MAX_WAIT || wait.is_zero() {
-        return Err(invalid("wait", format!("{wait:?}; it must be more than nothing and at most 24 h")));
+    if wait > Options::MAX_WAIT {
+        return Err(invalid("wait", format!("{wait:?}; it must be at most 24 h")));
     }
     Ok(())
 }
@@ -357,6 +357,12 @@ mod tests {
     fn a_command_may_take_a_third_of_the_ttl_at_most() {
         assert_eq!(ttl_of(Duration::from_millis(300)).unwrap().command_timeout, Duration::from_millis(100));
         assert_eq!(ttl_of(Duration::from_secs(60)).unwrap().command_timeout, COMMAND_TIMEOUT);
+    }
+
+    #[test]
+    fn a_wait_of_zero_is_no_wait() {
+        let defaults = Defaults { wait: Some(Duration::from_secs(1)), ..Defaults::default() };
+        assert_eq!(Options::new().wait(Duration::ZERO).resolve(&defaults).unwrap().wait, None);
     }
 
     #[test]

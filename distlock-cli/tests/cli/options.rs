@@ -42,7 +42,7 @@ async fn a_skipped_command_can_be_quiet_and_have_another_code() {
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [
         ("run k -E 0 echo", 0, false),
-        ("run k --quiet echo", 75, true),
+        ("run k --wait 0 --quiet echo", 75, true),
         ("run k -q --conflict-exit-code 9 echo", 9, true),
         ("run free -E 0 false", 1, true),
         ("run free -q no-such-program", 127, false),

@@ -58,7 +58,7 @@ impl LockRequest {
     }
 
     /// Waits in a queue for the lock, for this time at most. Callers get the lock in the order in which they came, over all
-    /// processes. Range: 1 ms to 24 h.
+    /// processes. Range: up to 24 h. With zero, the call doesn't wait.
     ///
     /// If you also set [`retry`](Self::retry), the call waits no longer than this number of attempts would take.
     ///
