@@ -102,6 +102,12 @@ async fn a_daemon_ends_with_a_killed_process_group() {
     until_state(&daemon, 'Z').await;
 }
 
+#[tokio::test]
+async fn a_daemon_ends_with_a_killed_command() {
+    let (child, daemon) = script(MEMORY, "k --ttl 1h", &format!("{DAEMON} & cat; kill -KILL $! $$")).await;
+    assert_eq!((ended(child).await.signal, state(&daemon)), (Some(Signal::KILL), 'Z'));
+}
+
 /// Each process starts the next one and exits. All have the output open, and they end by themselves if the test fails.
 #[tokio::test]
 async fn a_forking_command_does_not_escape() {

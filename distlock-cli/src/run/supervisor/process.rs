@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::FromRawFd;
 use std::os::unix::net::UnixStream;
-use std::process::ExitCode;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use rustix::process::{Signal, setsid};
@@ -71,6 +72,10 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
         }
         // A daemon may outlive a command that has ended by itself, but not one that was stopped.
         if let Some(status) = program.status().filter(|_| !is_stopping || program.descendants.list().is_empty()) {
+            // SIGKILL to the whole group may end the command before the socket of `distlock` is closed.
+            if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
+                kill(program).await;
+            }
             return Report::Ended(status);
         }
         tokio::select! {
@@ -79,11 +84,16 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
             () = sleep(orders.deadline.saturating_sub(now()).min(TICK)) => {}
         }
     }
-    // A process may fork while it is being listed, so this repeats. A process of another user can only be waited for.
+    kill(program).await;
+    Report::Killed
+}
+
+/// A process may fork while it is being listed, so this repeats. A process of another user can only be waited for.
+async fn kill(program: &Program) {
     loop {
         let has_killed = program.kill();
         if program.status().is_some() && !has_killed {
-            return Report::Killed;
+            return;
         }
         sleep(if has_killed { ROUND } else { TICK }).await;
     }
