@@ -145,6 +145,13 @@ async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
 }
 
 #[tokio::test]
+async fn a_paused_supervisor_is_continued() {
+    let (child, _) = script(MEMORY, "k --ttl 1h", "echo; cat").await;
+    kill_process(supervisor(&child).await, Signal::STOP).unwrap();
+    assert_eq!(ended(child).await.code, Some(0));
+}
+
+#[tokio::test]
 async fn a_long_suspension_kills_the_command_and_is_named() {
     let (child, daemon) = script(MEMORY, "k --ttl 8s", DAEMON).await;
     supervisor(&child).await;
