@@ -66,8 +66,10 @@ impl Program {
 
     /// Returns whether SIGKILL has reached any process.
     pub(super) fn kill(&self) -> bool {
+        // Outside Linux, the descendants are found only while their parents live.
+        let has_killed = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
-        self.descendants.signal(Signal::KILL)
+        has_killed
     }
 
     /// This works also where no processes can be listed.
