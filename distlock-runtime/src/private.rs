@@ -31,8 +31,6 @@ use crate::manager::scope;
 pub use crate::request::Site;
 use crate::request::{Acquisition, Identity, ResultType};
 
-pub use crate::__site as site;
-
 /// The [`Site`] of a function, from its name and the classes of its keys.
 #[doc(hidden)]
 #[macro_export]
@@ -41,6 +39,8 @@ macro_rules! __site {
         &$crate::private::Site { function: ::core::concat!(::core::module_path!(), "::", $name), classes: &[$($class),*] }
     };
 }
+
+pub use __site as site;
 
 /// The attribute names this to get a warning.
 #[deprecated(

@@ -129,8 +129,8 @@ async fn doctor_leaves_nothing(cx: &Context) {
     assert!(is_fine("permissions") && is_fine("latency"), "{findings:#?}");
     assert_eq!(is_fine("version") && is_fine("tls"), cx.has(Capability::Servers), "{findings:#?}");
     assert_eq!(is_fine("fencing"), cx.has(Capability::Fencing), "{findings:#?}");
-    assert_eq!(findings.iter().any(|finding| finding.check == "store"), !cx.has(Capability::Servers), "{findings:#?}");
-    let is_expected = |check| ["store", "persistence", "pooler", "compaction"].contains(&check);
+    assert_eq!(findings.iter().any(|finding| finding.check == "store"), !cx.has(Capability::Url), "{findings:#?}");
+    let is_expected = |check| ["store", "file system", "persistence", "pooler", "compaction"].contains(&check);
     assert!(
         findings.iter().all(|finding| finding.severity == Severity::Ok || is_expected(finding.check)),
         "{findings:#?}"
