@@ -41,8 +41,7 @@ impl Folder {
             .collect()
     }
 
-    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. An expired waiter counts too, or one that is left behind
-    /// would show for only a second.
+    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. A waiter that has expired is `waited`.
     pub fn entries(&self, below: &str) -> Vec<(String, String)> {
         let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
         let lasts = |until: &str| until.parse::<u128>().unwrap() > now;
@@ -56,7 +55,9 @@ impl Folder {
                     ["holds" | "revoked", _, until, ..] if lasts(until) => {
                         entries.push((key.to_string(), "holds".to_owned()))
                     }
-                    ["waits", ..] => entries.push((key.to_string(), "waits".to_owned())),
+                    ["waits", _, until, ..] => {
+                        entries.push((key.to_string(), if lasts(until) { "waits" } else { "waited" }.to_owned()));
+                    }
                     ["result", until] => {
                         entries.extend(lasts(until).then(|| (key.to_string(), "result".to_owned())));
                         break;

@@ -366,7 +366,13 @@ impl World {
                 left.extend(servers.nodes().await);
             }
             if let Servers::Folder(folder) = &self.servers {
-                left.extend(folder.entries("").into_iter().filter(|(_, kind)| kind != "result").map(|(key, _)| key));
+                left.extend(
+                    folder
+                        .entries("")
+                        .into_iter()
+                        .filter(|(_, kind)| kind == "holds" || kind == "waits")
+                        .map(|(key, _)| key),
+                );
             }
             // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
             left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));
