@@ -11,7 +11,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::descendants::{Descendants, ROUND, reap};
-use super::supervisor::{Report, Supervisor, now};
+use super::supervisor::{Report, Start, Supervisor, now};
 use crate::arguments::Program;
 use crate::failure::{Failure, LOST, note};
 use crate::output::brief;
@@ -51,7 +51,8 @@ impl Job<'_> {
         let mut pauses = Pauses { long: self.program.ttl / 3, last_look: now(), latest: None };
         let deadline = self.last_moment();
         self.lease.ensure_held()?;
-        let mut supervisor = Supervisor::start(&self.program.command, &self.variables(), deadline)?;
+        let start = Start { command: self.program.command.clone(), deadline };
+        let mut supervisor = Supervisor::start(&start, &self.variables())?;
         let id = supervisor.id;
         phase.set(Phase::Running(id));
         let (status_of_supervisor, cause) = self.watch(&mut supervisor, deadline, children, &mut pauses).await;

@@ -1,15 +1,17 @@
 //! A second process, which is the command's parent. It kills the command and its descendants at a deadline, or when `distlock` is gone.
 //! So they end within the lease also if `distlock` is paused or killed.
 //!
-//! The two share a socket. `distlock` sends 64-bit numbers: a deadline in nanoseconds, or [`STOP`]. The supervisor ends with a [`Report`].
+//! The two share a socket. `distlock` sends a [`Start`], and then 64-bit numbers: a deadline in nanoseconds, or [`STOP`]. The supervisor ends
+//! with a [`Report`].
 
 mod process;
 mod program;
 mod relay;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -26,6 +28,12 @@ const ARGUMENT: &str = "--supervise";
 
 /// Asks all descendants to end, by SIGTERM.
 const STOP: u64 = 0;
+
+/// The first message. The command isn't among the supervisor's arguments, because `pkill -9 -f backup.sh` would match those.
+pub(super) struct Start {
+    pub(super) command: Vec<OsString>,
+    pub(super) deadline: Duration,
+}
 
 /// What has become of the command.
 pub(super) enum Report {
@@ -45,18 +53,12 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// `variables` are set for the command, or removed.
-    pub(super) fn start(
-        command: &[OsString],
-        variables: &[(&str, Option<String>)],
-        deadline: Duration,
-    ) -> io::Result<Supervisor> {
+    pub(super) fn start(start: &Start, variables: &[(&str, Option<String>)]) -> io::Result<Supervisor> {
         let (socket, theirs) = UnixStream::pair()?;
-        socket.set_nonblocking(true)?;
-        send(&socket, nanos(deadline))?;
         // The file may have been replaced during the wait.
         let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
         let mut supervisor = Command::new(program);
-        supervisor.arg0("distlock").arg(ARGUMENT).arg(theirs.as_raw_fd().to_string()).args(command);
+        supervisor.arg0("distlock").arg(ARGUMENT).arg(theirs.as_raw_fd().to_string());
         for (name, value) in variables {
             supervisor.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
         }
@@ -67,7 +69,12 @@ impl Supervisor {
                 Ok(fcntl_setfd(&theirs, FdFlags::empty())?)
             });
         }
-        Ok(Supervisor { id: Pid::from_child(&supervisor.spawn()?), socket, deadline })
+        let id = Pid::from_child(&supervisor.spawn()?);
+        // This closes the other end here, so the write fails if the supervisor has ended. The caller sees that end.
+        drop(supervisor);
+        let _ = start.write(&socket);
+        socket.set_nonblocking(true)?;
+        Ok(Supervisor { id, socket, deadline: start.deadline })
     }
 
     /// If the supervisor can't be told, it has ended, or it keeps the last deadline.
@@ -94,8 +101,32 @@ fn send(mut socket: &UnixStream, message: u64) -> io::Result<()> {
     socket.write_all(&message.to_ne_bytes())
 }
 
+fn receive(mut socket: &UnixStream) -> io::Result<u64> {
+    let mut message = [0; 8];
+    socket.read_exact(&mut message)?;
+    Ok(u64::from_ne_bytes(message))
+}
+
 fn nanos(deadline: Duration) -> u64 {
     deadline.as_nanos().try_into().unwrap_or(u64::MAX).max(STOP + 1)
+}
+
+impl Start {
+    fn write(&self, mut socket: &UnixStream) -> io::Result<()> {
+        // No argument can contain a NUL.
+        let command = self.command.join(OsStr::new("\0"));
+        send(socket, nanos(self.deadline))?;
+        send(socket, command.len() as u64)?;
+        socket.write_all(command.as_bytes())
+    }
+
+    fn read(mut socket: &UnixStream) -> io::Result<Start> {
+        let deadline = Duration::from_nanos(receive(socket)?);
+        let mut command = vec![0; receive(socket)?.try_into().map_err(io::Error::other)?];
+        socket.read_exact(&mut command)?;
+        let command = command.split(|byte| *byte == 0).map(|word| OsStr::from_bytes(word).to_owned()).collect();
+        Ok(Start { command, deadline })
+    }
 }
 
 impl Report {

@@ -1,5 +1,8 @@
 //! `run` and its processes.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -18,6 +21,24 @@ async fn arguments_streams_and_status_pass_through() {
     child.stdin.take().unwrap().write_all(b"in|").await.unwrap();
     let Ended { code, stdout, stderr, .. } = ended(child).await;
     assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n"));
+}
+
+#[tokio::test]
+async fn empty_binary_and_long_arguments_pass_through() {
+    // Together they exceed the buffer of a socket.
+    let long = vec![b'x'; 100_000];
+    let arguments: [&[u8]; 7] = [b"", b"\xff\n", &long, &long, &long, &long, b""];
+    let mut command = distlock(MEMORY, "run k printf %s|");
+    let printed = soon("the output", command.args(arguments.map(OsStr::from_bytes)).output()).await.unwrap().stdout;
+    assert!(printed.split(|byte| *byte == b'|').eq(arguments.into_iter().chain([&b""[..]])));
+}
+
+/// Otherwise `pkill -9 -f backup.sh` would leave nobody to kill the script's children.
+#[tokio::test]
+async fn the_arguments_of_the_supervisor_do_not_name_the_command() {
+    let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", supervisor(&child).await)).unwrap();
+    assert!(arguments.contains("--supervise") && !arguments.contains("backup.sh"), "{arguments:?}");
 }
 
 #[tokio::test]

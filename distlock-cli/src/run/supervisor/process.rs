@@ -1,7 +1,6 @@
 //! What the supervisor does.
 
-use std::ffi::OsString;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::fd::FromRawFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
@@ -15,7 +14,7 @@ use tokio::time::sleep;
 
 use super::program::Program;
 use super::relay::Relay;
-use super::{Report, STOP, now};
+use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, USAGE};
 use crate::run::descendants::{Descendants, ROUND};
 
@@ -23,14 +22,13 @@ use crate::run::descendants::{Descendants, ROUND};
 const TICK: Duration = Duration::from_millis(250);
 
 pub(crate) fn main() -> ExitCode {
-    let mut arguments = std::env::args_os().skip(2);
-    let Some(mut socket) = arguments.next().and_then(|number| inherited(number.to_str()?.parse().ok()?)) else {
+    let Some(mut socket) = std::env::args_os().nth(2).and_then(|number| inherited(number.to_str()?.parse().ok()?))
+    else {
         return ExitCode::from(USAGE);
     };
-    let command: Vec<_> = arguments.collect();
     // The parent-death signal of the command is tied to the thread that starts it, so that has to be this one.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket, &command)));
+    let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket)));
     let report = report.unwrap_or_else(|error| Report::Failed(FAILED, format!("the supervisor can't start: {error}")));
     let _ = socket.write_all(report.encode().as_bytes());
     ExitCode::SUCCESS
@@ -42,15 +40,16 @@ fn inherited(number: i32) -> Option<UnixStream> {
     unsafe { (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0).then(|| UnixStream::from_raw_fd(number)) }
 }
 
-async fn supervise(socket: &UnixStream, command: &[OsString]) -> io::Result<Report> {
-    let mut orders = Orders::new(socket)?;
+async fn supervise(socket: &UnixStream) -> io::Result<Report> {
+    let start = Start::read(socket)?;
+    let mut orders = Orders::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
     let mut relay = Relay::start().await?;
     let descendants = Descendants::adopt()?;
     if orders.is_overdue() {
         return Ok(Report::Killed);
     }
-    let program = match Program::start(command, descendants) {
+    let program = match Program::start(&start.command, descendants) {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
@@ -109,10 +108,10 @@ struct Orders {
 }
 
 impl Orders {
-    fn new(socket: &UnixStream) -> io::Result<Orders> {
+    fn new(socket: &UnixStream, deadline: Duration) -> io::Result<Orders> {
         socket.set_nonblocking(true)?;
         let readiness = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
-        Ok(Orders { socket: socket.try_clone()?, readiness, deadline: Duration::ZERO, must_stop: false })
+        Ok(Orders { socket: socket.try_clone()?, readiness, deadline, must_stop: false })
     }
 
     async fn arrival(&self) {
@@ -124,9 +123,8 @@ impl Orders {
     /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue also if `distlock` is gone.
     fn is_overdue(&mut self) -> bool {
         let time = now();
-        let mut message = [0; 8];
         loop {
-            match self.socket.read_exact(&mut message).map(|()| u64::from_ne_bytes(message)) {
+            match receive(&self.socket) {
                 Ok(STOP) => self.must_stop = true,
                 Ok(nanos) => self.deadline = Duration::from_nanos(nanos),
                 Err(error) => return error.kind() != ErrorKind::WouldBlock || time >= self.deadline,
