@@ -51,7 +51,8 @@ impl Job<'_> {
         let mut pauses = Pauses { long: self.program.ttl / 3, last_look: now(), latest: None };
         let deadline = self.last_moment();
         self.lease.ensure_held()?;
-        let start = Start { command: self.program.command.clone(), deadline };
+        // The `kill 0` of a scheduled command must not end the schedule.
+        let start = Start { command: self.program.command.clone(), deadline, has_own_group: self.due.is_some() };
         let mut supervisor = Supervisor::start(&start, &self.variables())?;
         let id = supervisor.id;
         phase.set(Phase::Running(id));

@@ -33,6 +33,8 @@ const STOP: u64 = 0;
 pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     pub(super) deadline: Duration,
+    /// Whether the command leads a new process group, or shares that of `distlock`.
+    pub(super) has_own_group: bool,
 }
 
 /// What has become of the command.
@@ -116,16 +118,18 @@ impl Start {
         // No argument can contain a NUL.
         let command = self.command.join(OsStr::new("\0"));
         send(socket, nanos(self.deadline))?;
+        send(socket, self.has_own_group.into())?;
         send(socket, command.len() as u64)?;
         socket.write_all(command.as_bytes())
     }
 
     fn read(mut socket: &UnixStream) -> io::Result<Start> {
         let deadline = Duration::from_nanos(receive(socket)?);
+        let has_own_group = receive(socket)? != 0;
         let mut command = vec![0; receive(socket)?.try_into().map_err(io::Error::other)?];
         socket.read_exact(&mut command)?;
         let command = command.split(|byte| *byte == 0).map(|word| OsStr::from_bytes(word).to_owned()).collect();
-        Ok(Start { command, deadline })
+        Ok(Start { command, deadline, has_own_group })
     }
 }
 

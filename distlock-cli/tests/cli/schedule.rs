@@ -77,3 +77,22 @@ async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
     let has_failed = async || output(&mut distlock(&server.url(), "show job")).await.stdout.contains("`--max-hold`");
     eventually("`show` to tell of the failure", has_failed).await;
 }
+
+#[tokio::test]
+async fn a_signal_of_the_command_to_its_group_does_not_end_the_schedule() {
+    for kill in ["kill 0", "kill -- -$$"] {
+        let mut command = distlock(MEMORY, "schedule job --every 1s bash -c");
+        let mut child = command.arg(format!("trap '{kill}' EXIT; sleep 600 & echo ran")).spawn().unwrap();
+        for _ in 0..3 {
+            assert_eq!(next_line(&mut child).await, "ran", "{kill}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
+    let mut child = distlock(MEMORY, "schedule job --every 1s sh -c").arg("echo; exec sleep 600").spawn().unwrap();
+    next_line(&mut child).await;
+    kill_process_group(pid(&child), Signal::INT).unwrap();
+    assert_eq!(ended(child).await.code, Some(0));
+}

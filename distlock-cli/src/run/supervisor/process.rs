@@ -42,6 +42,11 @@ fn inherited(number: i32) -> Option<UnixStream> {
 
 async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     let start = Start::read(socket)?;
+    if start.has_own_group {
+        // The witness has to miss a signal to the group of `distlock`, as the command does. And in a new session, a read from
+        // the terminal doesn't stop the command.
+        setsid()?;
+    }
     let mut orders = Orders::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
     let mut relay = Relay::start().await?;
@@ -49,11 +54,11 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     if orders.is_overdue() {
         return Ok(Report::Killed);
     }
-    let program = match Program::start(&start.command, descendants) {
+    let program = match Program::start(&start, descendants) {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
-    // The command stays in the group of `distlock`, and no signal to that group reaches a process in another session. Another group
+    // The command may share the group of `distlock`, and no signal to that group reaches a process in another session. Another group
     // wouldn't do: the kernel would take this process for a shell, and let Ctrl-Z stop a command that nobody can continue.
     let _ = setsid();
     Ok(tokio::select! {

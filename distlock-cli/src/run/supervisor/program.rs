@@ -10,7 +10,7 @@ use std::process::Command;
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-use super::Report;
+use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, reap};
 use crate::run::signals::pass_on_sigpipe;
 
@@ -20,15 +20,19 @@ const NOT_FOUND: u8 = 127;
 pub(super) struct Program {
     pub(super) descendants: Descendants,
     id: Pid,
-    /// The process group of `distlock`, in which the command starts.
-    shared_group: i32,
+    /// The process group in which the command starts. A signal that has reached the witness has reached this group.
+    first_group: i32,
     status: Cell<Option<i32>>,
 }
 
 impl Program {
-    pub(super) fn start(command: &[OsString], descendants: Descendants) -> Result<Program, Report> {
+    pub(super) fn start(start: &Start, descendants: Descendants) -> Result<Program, Report> {
+        let Start { command, has_own_group, .. } = start;
         let name = command.first().map(OsString::as_os_str).unwrap_or_default();
         let mut program = Command::new(name);
+        if *has_own_group {
+            program.process_group(0);
+        }
         // SAFETY: between fork and exec, this only makes system calls. It allocates nothing, and takes no lock.
         unsafe {
             program.args(command.iter().skip(1)).pre_exec(|| {
@@ -41,8 +45,8 @@ impl Program {
         }
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
         // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
-        let shared_group = unsafe { libc::getpgrp() };
-        Ok(Program { descendants, id, shared_group, status: Cell::new(None) })
+        let first_group = if *has_own_group { id.as_raw_pid() } else { unsafe { libc::getpgrp() } };
+        Ok(Program { descendants, id, first_group, status: Cell::new(None) })
     }
 
     /// Returns the status of `wait` once the command and its background processes have ended.
@@ -53,12 +57,12 @@ impl Program {
     }
 
     /// Sends a signal to the command and its descendants, but for those that have it already, and for daemons.
-    pub(super) fn forward(&self, signal: Signal, has_reached_shared_group: bool) {
+    pub(super) fn forward(&self, signal: Signal, has_reached_first_group: bool) {
         let all = self.descendants.list();
-        if all.is_empty() && !has_reached_shared_group {
+        if all.is_empty() && !has_reached_first_group {
             self.signal_command(signal);
         }
-        let has_it = |process: &Process| has_reached_shared_group && process.group == self.shared_group;
+        let has_it = |process: &Process| has_reached_first_group && process.group == self.first_group;
         for process in all.iter().filter(|process| self.is_member(process) && !has_it(process)) {
             let _ = kill_process(process.id, signal);
         }
@@ -81,7 +85,7 @@ impl Program {
 
     /// A command such as `timeout` makes a group of its own. Any other group is a daemon's.
     fn is_member(&self, process: &Process) -> bool {
-        [self.shared_group, self.id.as_raw_pid()].contains(&process.group)
+        [self.first_group, self.id.as_raw_pid()].contains(&process.group)
     }
 }
 
