@@ -22,6 +22,9 @@ async fn the_command_gets_a_signal_once_however_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);
+        // A signal at the very start may be repeated. The start is over when one has been forwarded.
+        signal(&child, Signal::WINCH);
+        assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
         let (processes, groups) = match sender {
             "kill" => (vec![distlock], None),
             "kill %1" => (vec![], Some(distlock)),

@@ -37,12 +37,13 @@ impl Relay {
     pub(super) async fn start() -> io::Result<Relay> {
         let mut relay = Relay { signals: Signals::listen()?, witness: Witness::start()? };
         relay.witness.catch_up().await;
-        // The command doesn't exist yet, so it hasn't got these.
-        relay.witness.seen.clear();
         Ok(relay)
     }
 
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
+        // These signals may have come before the command existed. One at its very start is better repeated than lost.
+        self.witness.catch_up().await;
+        self.witness.seen.clear();
         loop {
             let mut batch = tokio::select! {
                 signal = self.signals.next() => vec![signal],
