@@ -34,6 +34,8 @@ struct Call<'a> {
     phase: Cell<Phase>,
     /// The signal that has ended the command or the wait, or an interrupt that the command may have answered with 130.
     signal: Cell<Option<i32>>,
+    /// Whether Ctrl-C has come when no command was left to answer it.
+    is_interrupted: Cell<bool>,
 }
 
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
@@ -42,7 +44,13 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let locks =
         if run.wait.is_some_and(|wait| !wait.is_zero()) { builder.build_lazy()? } else { builder.build().await? };
     let mut signals = Signals::listen()?;
-    let call = Call { locks: &locks, run: &run, phase: Cell::new(Phase::Waiting), signal: Cell::new(None) };
+    let call = Call {
+        locks: &locks,
+        run: &run,
+        phase: Cell::new(Phase::Waiting),
+        signal: Cell::new(None),
+        is_interrupted: Cell::new(false),
+    };
     let outcome = tokio::select! {
         biased;
         outcome = call.forward(&mut signals) => outcome,
@@ -52,12 +60,14 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     // Without its result the job would run again, so that gets as long as the lease may last.
     let has_result = run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
     tokio::select! {
+        biased;
+        () = call.listen_during_shutdown(&mut signals, has_result) => note("the result may not be saved"),
         () = locks.shutdown(if has_result { run.program.ttl.max(LAST_REQUESTS) } else { LAST_REQUESTS }) => {}
-        () = async { while signals.next().await == Signal::WINCH {} }, if has_result => {
-            note("the result may not be saved");
-        }
     }
     let code = outcome.unwrap_or_else(Failure::report);
+    if call.is_interrupted.get() {
+        end_by(libc::SIGINT);
+    }
     if let Some(signal) = call.signal.get().filter(|signal| code == exit_code(*signal)) {
         end_by(signal);
     }
@@ -86,7 +96,21 @@ impl Call<'_> {
                     self.signal.set(Some(signal.as_raw()));
                     return Ok(exit_code(signal.as_raw()));
                 }
+                Phase::Ended if signal == Signal::INT => self.is_interrupted.set(true),
                 Phase::Waiting | Phase::Ended => {}
+            }
+        }
+    }
+
+    /// Returns only if a signal ends the long wait for a result to be saved.
+    async fn listen_during_shutdown(&self, signals: &mut Signals, has_result: bool) {
+        loop {
+            let signal = signals.next().await;
+            if signal == Signal::INT {
+                self.is_interrupted.set(true);
+            }
+            if has_result && signal != Signal::WINCH {
+                return;
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Signals to `run`, and from its command.
 
+use harness::proxy::{Proxy, Way};
+
 use super::*;
 
 /// Names each signal that it gets.
@@ -88,6 +90,20 @@ async fn ctrl_c_ends_distlock_by_the_signal() {
         signal(&child, Signal::INT);
         assert_eq!(ended(child).await.signal, Some(Signal::INT), "{text}");
     }
+}
+
+#[tokio::test]
+async fn ctrl_c_during_the_release_ends_distlock_by_the_signal() {
+    let server = Server::start().await;
+    let proxy = Proxy::start(&server).await;
+    let (mut child, _) = script(&proxy.url(), "k --ttl 1h", "echo; cat").await;
+    proxy.hold(Way::Requests);
+    drop(child.stdin.take());
+    eventually("the end of the supervisor", async || children(pid(&child)).is_empty()).await;
+    signal(&child, Signal::INT);
+    proxy.pass();
+    assert_eq!(ended(child).await.signal, Some(Signal::INT));
+    assert_eq!(output(&mut distlock(&server.url(), "run k true")).await.code, Some(0), "the lock is still held");
 }
 
 #[tokio::test]
