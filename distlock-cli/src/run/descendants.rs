@@ -1,10 +1,15 @@
 //! Finds the descendants of this process. They can't be told by their process group, which they share with the caller of `distlock`.
 
+use std::cell::{OnceCell, RefCell};
+use std::path::Path;
 use std::process::{Command, Stdio};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
+use rustix::process::{self, Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus};
+
+use crate::failure::note;
 
 /// The pause between two rounds of SIGKILL.
 pub(super) const ROUND: Duration = Duration::from_millis(5);
@@ -18,8 +23,13 @@ pub(super) struct Process {
 }
 
 /// The descendants that are started after [`adopt`](Self::adopt).
+#[derive(Default)]
 pub(super) struct Descendants {
     older: Vec<Pid>,
+    /// Outside Linux, nothing else leads to a process whose parent has ended on the same signal.
+    signalled: RefCell<Vec<Pid>>,
+    /// A thread prints the warning, because a full pipe must not hold up the killing.
+    warning: OnceCell<io::Result<JoinHandle<()>>>,
 }
 
 impl Descendants {
@@ -27,31 +37,73 @@ impl Descendants {
     pub(super) fn adopt() -> io::Result<Descendants> {
         #[cfg(target_os = "linux")]
         process::set_child_subreaper(Some(process::getpid()))?;
-        let older = Descendants { older: Vec::new() }.list().iter().map(|process| process.id).collect();
-        Ok(Descendants { older })
+        let mut descendants = Descendants::default();
+        descendants.older = descendants.walk().iter().flatten().map(|process| process.id).collect();
+        Ok(descendants)
     }
 
-    /// Parents come first, so a script that is killed can't go on to its next step.
+    pub(super) fn spare(&mut self, child: Pid) {
+        self.older.push(child);
+    }
+
+    /// Parents come first, so a script that is killed can't go on to its next step. Returns `None` if the list can't be read.
     ///
-    /// A child stays in the list until it is reaped. So the list misses a fork, but it is never empty by mistake.
-    pub(super) fn list(&self) -> Vec<Process> {
-        let mut rest = if cfg!(target_os = "linux") { from_proc() } else { from_ps() }.unwrap_or_default();
-        rest.retain(|process| !self.older.contains(&process.id));
-        let mut found = Vec::new();
-        let mut parents = vec![process::getpid()];
+    /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never makes it empty.
+    pub(super) fn list(&self) -> Option<Vec<Process>> {
+        let warn = |error: &io::Error| {
+            let text = format!(
+                "warning: the command's processes can't be listed: {error}; distlock waits for them, but may be unable to stop them"
+            );
+            self.warning.get_or_init(|| thread::Builder::new().spawn(move || note(&text)));
+        };
+        self.walk().inspect_err(warn).ok()
+    }
+
+    fn walk(&self) -> io::Result<Vec<Process>> {
+        let mut table = table()?;
+        let mut signalled = self.signalled.borrow_mut();
+        let mut found: Vec<_> =
+            table.iter_mut().flat_map(|rest| rest.extract_if(.., |process| signalled.contains(&process.id))).collect();
+        // The id of a process that has ended may be given to another one.
+        *signalled = found.iter().map(|process| process.id).collect();
+        let mut parents = [&signalled[..], &[process::getpid()]].concat();
         while let Some(parent) = parents.pop() {
-            for child in rest.extract_if(.., |process| process.parent == parent.as_raw_pid()) {
+            let children = match &mut table {
+                Some(rest) => rest.extract_if(.., |process| process.parent == parent.as_raw_pid()).collect(),
+                None => children_of(parent)?,
+            };
+            for child in children.into_iter().filter(|child| !self.older.contains(&child.id)) {
                 parents.push(child.id);
                 found.push(child);
             }
         }
-        found
+        Ok(found)
     }
 
-    /// Returns whether the signal has reached any process.
+    /// Returns whether the signal has reached any process, or may have missed one that isn't listed.
     pub(super) fn signal(&self, signal: Signal) -> bool {
-        self.list().iter().filter(|process| process::kill_process(process.id, signal).is_ok()).count() > 0
+        let Some(all) = self.list() else { return has_child(WaitId::All) };
+        if all.is_empty() {
+            return has_child(WaitId::All) && !self.older.iter().any(|id| has_child(WaitId::Pid(*id)));
+        }
+        if cfg!(not(target_os = "linux")) {
+            self.signalled.replace(all.iter().map(|process| process.id).collect());
+        }
+        all.iter().filter(|process| process::kill_process(process.id, signal).is_ok()).count() > 0
     }
+}
+
+impl Drop for Descendants {
+    fn drop(&mut self) {
+        if let Some(Ok(warning)) = self.warning.take() {
+            let _ = warning.join();
+        }
+    }
+}
+
+/// Asks the kernel, so it needs no list. A child counts until it is reaped.
+pub(super) fn has_child(which: WaitId<'_>) -> bool {
+    process::waitid(which, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
 }
 
 /// Reaps all children that have ended, and returns the status of `wanted` if it is among them.
@@ -60,31 +112,83 @@ pub(super) fn reap(wanted: Pid) -> Option<i32> {
     ended.into_iter().find_map(|(id, status)| (id == wanted).then(|| status.as_raw()))
 }
 
-fn from_proc() -> Option<Vec<Process>> {
-    // The `/proc` of another PID namespace has other processes under the same ids.
-    if fs::read_link("/proc/self").ok()?.to_str()? != std::process::id().to_string() {
-        return None;
+/// Lists all processes. That is slow on a busy machine, so this returns `None` if the kernel lists the children of each process.
+fn table() -> io::Result<Option<Vec<Process>>> {
+    if cfg!(not(target_os = "linux")) {
+        return from_ps().map(Some);
     }
-    let read = |entry: fs::DirEntry| {
-        let id: u32 = entry.file_name().to_str()?.parse().ok()?;
-        // The name stands in parentheses, and may contain any bytes. The state follows it.
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        parse(&format!("{id} {}", fields.trim_start().split_once(' ')?.1))
-    };
-    Some(fs::read_dir("/proc").ok()?.flatten().filter_map(read).collect())
+    // The `/proc` of another PID namespace has other processes under the same ids.
+    if fs::read_link("/proc/self")? != Path::new(&std::process::id().to_string()) {
+        return Err(io::Error::other("`/proc` belongs to another PID namespace"));
+    }
+    if fs::exists("/proc/thread-self/children")? { Ok(None) } else { from_proc().map(Some) }
 }
 
-fn from_ps() -> Option<Vec<Process>> {
+fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
+    let mut children = Vec::new();
+    let threads = fs::read_dir(format!("/proc/{parent}/task")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    for thread in if_visible(threads)? {
+        let ids = if_visible(fs::read_to_string(thread.path().join("children")))?;
+        children.extend(ids.split_whitespace().filter_map(|id| {
+            let id = Pid::from_raw(id.parse().ok()?)?;
+            // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
+            let group = unsafe { libc::getpgid(id.as_raw_pid()) };
+            (group >= 0).then_some(Process { id, parent: parent.as_raw_pid(), group })
+        }));
+    }
+    Ok(children)
+}
+
+fn from_proc() -> io::Result<Vec<Process>> {
+    let mut all = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let Ok(id) = entry?.file_name().to_string_lossy().parse::<u32>() else { continue };
+        let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
+        // The name stands in parentheses, and may contain any bytes. The state follows it.
+        let stat = String::from_utf8_lossy(&stat);
+        let fields = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split_once(' '));
+        all.extend(fields.and_then(|(_, ids)| parse(&format!("{id} {ids}"))));
+    }
+    Ok(all)
+}
+
+/// A process may have ended, or be hidden by `hidepid`. Any other error would leave a gap in the list.
+fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
+    match read.as_ref().map_err(io::Error::raw_os_error) {
+        Err(Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM)) => Ok(T::default()),
+        _ => read,
+    }
+}
+
+fn from_ps() -> io::Result<Vec<Process>> {
     let mut ps = Command::new("/bin/ps");
-    let ps = ps.args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]).stdout(Stdio::piped()).spawn().ok()?;
+    let ps = ps.args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]).stdout(Stdio::piped()).spawn()?;
     let own = Pid::from_child(&ps);
-    let table = String::from_utf8(ps.wait_with_output().ok()?.stdout).ok()?;
-    Some(table.lines().filter_map(parse).filter(|process| process.id != own).collect())
+    let output = ps.wait_with_output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(format!("`ps` ended with {}", output.status)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(parse).filter(|process| process.id != own).collect())
 }
 
 /// Reads the ids of a process, its parent and its group.
 fn parse(line: &str) -> Option<Process> {
     let mut ids = line.split_whitespace().map(|id| id.parse().ok());
     Some(Process { id: Pid::from_raw(ids.next()??)?, parent: ids.next()??, group: ids.next()?? })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_sources_find_a_child() -> io::Result<()> {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn()?;
+        let expected = (Pid::from_child(&child), process::getpid().as_raw_pid());
+        for list in [from_proc()?, Descendants::default().walk()?] {
+            assert!(list.iter().any(|process| (process.id, process.parent) == expected));
+        }
+        child.wait()?;
+        Ok(())
+    }
 }

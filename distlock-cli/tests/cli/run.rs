@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -96,6 +97,21 @@ async fn the_lock_covers_background_processes() {
     })
     .await;
     assert_eq!(ended(child).await.code, Some(3));
+}
+
+#[tokio::test]
+async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() {
+    let (mut child, background) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
+    let supervisor = Some(supervisor(&child).await);
+    let limit = getrlimit(Resource::Nofile);
+    prlimit(supervisor, Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    drop(child.stdin.take());
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    while !soon("a warning", notes.next_line()).await.unwrap().unwrap().contains("can't be listed") {}
+    signal(&child, Signal::KILL);
+    assert_eq!(child.wait().await.unwrap().signal(), Some(libc::SIGKILL), "distlock didn't wait");
+    prlimit(supervisor, Resource::Nofile, limit).unwrap();
+    until_state(&background, 'Z').await;
 }
 
 #[tokio::test]

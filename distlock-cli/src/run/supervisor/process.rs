@@ -49,12 +49,12 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     }
     let mut orders = Orders::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
-    let mut relay = Relay::start().await?;
     let descendants = Descendants::adopt()?;
+    let (mut relay, witness) = Relay::start().await?;
     if orders.is_overdue() {
         return Ok(Report::Killed);
     }
-    let program = match Program::start(&start, descendants) {
+    let program = match Program::start(&start, descendants, witness) {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
@@ -75,7 +75,7 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
             program.descendants.signal(Signal::CONT);
         }
         // A daemon may outlive a command that has ended by itself, but not one that was stopped.
-        if let Some(status) = program.status().filter(|_| !is_stopping || program.descendants.list().is_empty()) {
+        if let Some(status) = program.status().filter(|_| !is_stopping || program.has_no_descendants()) {
             // SIGKILL to the whole group may end the command before the socket of `distlock` is closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
@@ -92,14 +92,14 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
     Report::Killed
 }
 
-/// A process may fork while it is being listed, so this repeats. A process of another user can only be waited for.
+/// A process may fork while it is being listed, so this repeats. A process that isn't listed, or is another user's, can only be waited for.
 async fn kill(program: &Program) {
     loop {
-        let has_killed = program.kill();
-        if program.status().is_some() && !has_killed {
+        let must_repeat = program.kill();
+        if program.status().is_some() && !must_repeat {
             return;
         }
-        sleep(if has_killed { ROUND } else { TICK }).await;
+        sleep(if must_repeat { ROUND } else { TICK }).await;
     }
 }
 

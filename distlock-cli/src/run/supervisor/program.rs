@@ -8,10 +8,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
+use super::relay::Shell;
 use super::{Report, Start};
-use crate::run::descendants::{Descendants, Process, reap};
+use crate::run::descendants::{Descendants, Process, has_child, reap};
 use crate::run::signals::pass_on_sigpipe;
 
 const NOT_EXECUTABLE: u8 = 126;
@@ -23,10 +24,19 @@ pub(super) struct Program {
     /// The process group in which the command starts. A signal that has reached the witness has reached this group.
     first_group: i32,
     status: Cell<Option<i32>>,
+    /// The witness is a child, too. So it has to end before the kernel can tell whether others are left.
+    witness: Cell<Option<Shell>>,
 }
 
 impl Program {
-    pub(super) fn start(start: &Start, descendants: Descendants) -> Result<Program, Report> {
+    pub(super) fn start(
+        start: &Start,
+        mut descendants: Descendants,
+        witness: Option<Shell>,
+    ) -> Result<Program, Report> {
+        if let Some(Shell(shell)) = &witness {
+            descendants.spare(Pid::from_child(shell));
+        }
         let Start { command, has_own_group, .. } = start;
         let name = command.first().map(OsString::as_os_str).unwrap_or_default();
         let mut program = Command::new(name);
@@ -46,19 +56,34 @@ impl Program {
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
         // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
         let first_group = if *has_own_group { id.as_raw_pid() } else { unsafe { libc::getpgrp() } };
-        Ok(Program { descendants, id, first_group, status: Cell::new(None) })
+        Ok(Program { descendants, id, first_group, status: Cell::new(None), witness: Cell::new(witness) })
     }
 
     /// Returns the status of `wait` once the command and its background processes have ended.
     pub(super) fn status(&self) -> Option<i32> {
         self.status.set(reap(self.id).or(self.status.get()));
-        let is_awaited = |process: &Process| process.parent == getpid().as_raw_pid() && self.is_member(process);
-        self.status.get().filter(|_| !self.descendants.list().iter().any(is_awaited))
+        self.status.get().filter(|_| !self.has_background_processes())
+    }
+
+    fn has_background_processes(&self) -> bool {
+        let all = self.descendants.list();
+        if all.iter().flatten().any(|process| process.parent == getpid().as_raw_pid() && self.is_member(process)) {
+            return true;
+        }
+        // The list may have gaps. Without one, daemons are awaited, too.
+        drop(self.witness.take());
+        let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
+        if all.is_some() { groups.any(|group| has_child(WaitId::Pgid(Some(group)))) } else { has_child(WaitId::All) }
+    }
+
+    /// Call it when there is a [`status`](Self::status).
+    pub(super) fn has_no_descendants(&self) -> bool {
+        self.descendants.list().is_none_or(|all| all.is_empty()) && !has_child(WaitId::All)
     }
 
     /// Sends a signal to the command and its descendants, but for those that have it already, and for daemons.
     pub(super) fn forward(&self, signal: Signal, has_reached_first_group: bool) {
-        let all = self.descendants.list();
+        let all = self.descendants.list().unwrap_or_default();
         if all.is_empty() && !has_reached_first_group {
             self.signal_command(signal);
         }
@@ -68,12 +93,16 @@ impl Program {
         }
     }
 
-    /// Returns whether SIGKILL has reached any process.
+    /// Returns whether SIGKILL has reached any process, or may have missed one.
     pub(super) fn kill(&self) -> bool {
         // Outside Linux, the descendants are found only while their parents live.
-        let has_killed = self.descendants.signal(Signal::KILL);
+        let must_repeat = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
-        has_killed
+        // A group needs no list. The child in it shows that its id hasn't been given to another group.
+        if has_child(WaitId::Pgid(Some(self.id))) {
+            let _ = kill_process_group(self.id, Signal::KILL);
+        }
+        must_repeat
     }
 
     /// This works also where no processes can be listed.

@@ -34,10 +34,12 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) async fn start() -> io::Result<Relay> {
-        let mut relay = Relay { signals: Signals::listen()?, witness: Witness::start()? };
-        relay.witness.catch_up().await;
-        Ok(relay)
+    /// Without a shell, every signal is forwarded.
+    pub(super) async fn start() -> io::Result<(Relay, Option<Shell>)> {
+        let signals = Signals::listen()?;
+        let (mut witness, shell) = Witness::start()?;
+        witness.catch_up().await;
+        Ok((Relay { signals, witness }, shell))
     }
 
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
@@ -70,22 +72,20 @@ impl Relay {
 }
 
 struct Witness {
-    /// Without a shell, every signal is forwarded.
-    shell: Option<Child>,
     lines: Lines<BufReader<UnixStream>>,
     /// When each signal was last reported.
     seen: HashMap<i32, Instant>,
 }
 
 impl Witness {
-    fn start() -> io::Result<Witness> {
+    fn start() -> io::Result<(Witness, Option<Shell>)> {
         let (socket, theirs) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let lines = BufReader::new(UnixStream::from_std(socket)?).lines();
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", WITNESS, "witness"]).args(FORWARDED.map(|signal| signal.as_raw().to_string())).env_clear();
         shell.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).stderr(Stdio::null());
-        Ok(Witness { shell: shell.spawn().ok(), lines, seen: HashMap::new() })
+        Ok((Witness { lines, seen: HashMap::new() }, shell.spawn().ok().map(Shell)))
     }
 
     /// Reads the reports of all signals that the witness has got by now.
@@ -106,13 +106,14 @@ impl Witness {
     }
 }
 
-impl Drop for Witness {
+/// The process of the witness. It is killed on drop.
+pub(super) struct Shell(pub(super) Child);
+
+impl Drop for Shell {
     fn drop(&mut self) {
-        if let Some(shell) = &mut self.shell {
-            // `try_wait` fails if the shell was reaped with the other children, and its id may be another process's by now.
-            if matches!(shell.try_wait(), Ok(None)) && shell.kill().is_ok() {
-                let _ = shell.wait();
-            }
+        // `try_wait` fails if the shell was reaped with the other children, and its id may be another process's by now.
+        if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
+            let _ = self.0.wait();
         }
     }
 }
