@@ -7,7 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
-use rustix::process::{Signal, setsid};
+use rustix::process::setsid;
 use tokio::io::Interest;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
@@ -71,8 +71,7 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
     let mut is_stopping = false;
     while !orders.is_overdue() {
         if orders.must_stop && !std::mem::replace(&mut is_stopping, true) {
-            program.descendants.signal(Signal::TERM);
-            program.descendants.signal(Signal::CONT);
+            program.stop();
         }
         // A daemon may outlive a command that has ended by itself, but not one that was stopped.
         if let Some(status) = program.status().filter(|_| !is_stopping || program.has_no_descendants()) {

@@ -93,6 +93,17 @@ impl Program {
         }
     }
 
+    /// Asks all descendants to end, also those that are paused.
+    pub(super) fn stop(&self) {
+        for signal in [Signal::TERM, Signal::CONT] {
+            if self.descendants.list().is_some() {
+                self.descendants.signal(signal);
+            } else {
+                self.signal_command(signal);
+            }
+        }
+    }
+
     /// Returns whether SIGKILL has reached any process, or may have missed one.
     pub(super) fn kill(&self) -> bool {
         // Outside Linux, the descendants are found only while their parents live.
