@@ -1,5 +1,9 @@
 //! `run` and its processes.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use tokio::io::AsyncWriteExt;
 
 use super::*;
@@ -18,6 +22,24 @@ async fn arguments_streams_and_status_pass_through() {
     child.stdin.take().unwrap().write_all(b"in|").await.unwrap();
     let Ended { code, stdout, stderr, .. } = ended(child).await;
     assert_eq!((code, stdout.as_str(), stderr.as_str()), (Some(3), "in|a b|$HOME;*|--ttl|k|", "e\n"));
+}
+
+#[tokio::test]
+async fn empty_binary_and_long_arguments_pass_through() {
+    // Together they exceed the buffer of a socket.
+    let long = vec![b'x'; 100_000];
+    let arguments: [&[u8]; 7] = [b"", b"\xff\n", &long, &long, &long, &long, b""];
+    let mut command = distlock(MEMORY, "run k printf %s|");
+    let printed = soon("the output", command.args(arguments.map(OsStr::from_bytes)).output()).await.unwrap().stdout;
+    assert!(printed.split(|byte| *byte == b'|').eq(arguments.into_iter().chain([&b""[..]])));
+}
+
+/// Otherwise `pkill -9 -f backup.sh` would leave nobody to kill the script's children.
+#[tokio::test]
+async fn the_arguments_of_the_supervisor_do_not_name_the_command() {
+    let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
+    let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", supervisor(&child).await)).unwrap();
+    assert!(arguments.contains("--supervise") && !arguments.contains("backup.sh"), "{arguments:?}");
 }
 
 #[tokio::test]
@@ -75,6 +97,21 @@ async fn the_lock_covers_background_processes() {
     })
     .await;
     assert_eq!(ended(child).await.code, Some(3));
+}
+
+#[tokio::test]
+async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() {
+    let (mut child, background) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
+    let supervisor = Some(supervisor(&child).await);
+    let limit = getrlimit(Resource::Nofile);
+    prlimit(supervisor, Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    drop(child.stdin.take());
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    while !soon("a warning", notes.next_line()).await.unwrap().unwrap().contains("can't be listed") {}
+    signal(&child, Signal::KILL);
+    assert_eq!(child.wait().await.unwrap().signal(), Some(libc::SIGKILL), "distlock didn't wait");
+    prlimit(supervisor, Resource::Nofile, limit).unwrap();
+    until_state(&background, 'Z').await;
 }
 
 #[tokio::test]

@@ -1,21 +1,20 @@
 //! What the supervisor does.
 
-use std::ffi::OsString;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::fd::FromRawFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
-use rustix::process::{Signal, setsid};
+use rustix::process::setsid;
 use tokio::io::Interest;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::program::Program;
 use super::relay::Relay;
-use super::{Report, STOP, now};
+use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, USAGE};
 use crate::run::descendants::{Descendants, ROUND};
 
@@ -23,14 +22,13 @@ use crate::run::descendants::{Descendants, ROUND};
 const TICK: Duration = Duration::from_millis(250);
 
 pub(crate) fn main() -> ExitCode {
-    let mut arguments = std::env::args_os().skip(2);
-    let Some(mut socket) = arguments.next().and_then(|number| inherited(number.to_str()?.parse().ok()?)) else {
+    let Some(mut socket) = std::env::args_os().nth(2).and_then(|number| inherited(number.to_str()?.parse().ok()?))
+    else {
         return ExitCode::from(USAGE);
     };
-    let command: Vec<_> = arguments.collect();
     // The parent-death signal of the command is tied to the thread that starts it, so that has to be this one.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket, &command)));
+    let report = runtime.and_then(|runtime| runtime.block_on(supervise(&socket)));
     let report = report.unwrap_or_else(|error| Report::Failed(FAILED, format!("the supervisor can't start: {error}")));
     let _ = socket.write_all(report.encode().as_bytes());
     ExitCode::SUCCESS
@@ -42,19 +40,25 @@ fn inherited(number: i32) -> Option<UnixStream> {
     unsafe { (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0).then(|| UnixStream::from_raw_fd(number)) }
 }
 
-async fn supervise(socket: &UnixStream, command: &[OsString]) -> io::Result<Report> {
-    let mut orders = Orders::new(socket)?;
+async fn supervise(socket: &UnixStream) -> io::Result<Report> {
+    let start = Start::read(socket)?;
+    if start.has_own_group {
+        // The witness has to miss a signal to the group of `distlock`, as the command does. And in a new session, a read from
+        // the terminal doesn't stop the command.
+        setsid()?;
+    }
+    let mut orders = Orders::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
-    let mut relay = Relay::start().await?;
     let descendants = Descendants::adopt()?;
+    let (mut relay, witness) = Relay::start().await?;
     if orders.is_overdue() {
         return Ok(Report::Killed);
     }
-    let program = match Program::start(command, descendants) {
+    let program = match Program::start(&start, descendants, witness) {
         Ok(program) => program,
         Err(report) => return Ok(report),
     };
-    // The command stays in the group of `distlock`, and no signal to that group reaches a process in another session. Another group
+    // The command may share the group of `distlock`, and no signal to that group reaches a process in another session. Another group
     // wouldn't do: the kernel would take this process for a shell, and let Ctrl-Z stop a command that nobody can continue.
     let _ = setsid();
     Ok(tokio::select! {
@@ -67,11 +71,10 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
     let mut is_stopping = false;
     while !orders.is_overdue() {
         if orders.must_stop && !std::mem::replace(&mut is_stopping, true) {
-            program.descendants.signal(Signal::TERM);
-            program.descendants.signal(Signal::CONT);
+            program.stop();
         }
         // A daemon may outlive a command that has ended by itself, but not one that was stopped.
-        if let Some(status) = program.status().filter(|_| !is_stopping || program.descendants.list().is_empty()) {
+        if let Some(status) = program.status().filter(|_| !is_stopping || program.has_no_descendants()) {
             // SIGKILL to the whole group may end the command before the socket of `distlock` is closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
@@ -88,14 +91,14 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
     Report::Killed
 }
 
-/// A process may fork while it is being listed, so this repeats. A process of another user can only be waited for.
+/// A process may fork while it is being listed, so this repeats. A process that isn't listed, or is another user's, can only be waited for.
 async fn kill(program: &Program) {
     loop {
-        let has_killed = program.kill();
-        if program.status().is_some() && !has_killed {
+        let must_repeat = program.kill();
+        if program.status().is_some() && !must_repeat {
             return;
         }
-        sleep(if has_killed { ROUND } else { TICK }).await;
+        sleep(if must_repeat { ROUND } else { TICK }).await;
     }
 }
 
@@ -109,10 +112,10 @@ struct Orders {
 }
 
 impl Orders {
-    fn new(socket: &UnixStream) -> io::Result<Orders> {
+    fn new(socket: &UnixStream, deadline: Duration) -> io::Result<Orders> {
         socket.set_nonblocking(true)?;
         let readiness = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
-        Ok(Orders { socket: socket.try_clone()?, readiness, deadline: Duration::ZERO, must_stop: false })
+        Ok(Orders { socket: socket.try_clone()?, readiness, deadline, must_stop: false })
     }
 
     async fn arrival(&self) {
@@ -124,9 +127,8 @@ impl Orders {
     /// Reads what has arrived first, so a late supervisor acts on the last deadline. It is overdue also if `distlock` is gone.
     fn is_overdue(&mut self) -> bool {
         let time = now();
-        let mut message = [0; 8];
         loop {
-            match self.socket.read_exact(&mut message).map(|()| u64::from_ne_bytes(message)) {
+            match receive(&self.socket) {
                 Ok(STOP) => self.must_stop = true,
                 Ok(nanos) => self.deadline = Duration::from_nanos(nanos),
                 Err(error) => return error.kind() != ErrorKind::WouldBlock || time >= self.deadline,
