@@ -61,13 +61,13 @@ pub(crate) fn bind(function: &Function, params: &[Param], spec: &Spec, mutable: 
 fn classes(keys: &Keys) -> Vec<TokenStream> {
     let unique = |text: String| quote_spanned!(Span::mixed_site()=> ::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()));
     let class = |key: &Key| match key {
-        Key::Template(pieces) => match &pieces[..] {
-            [Piece::Placeholder(only)] => unique(only.shown.clone()),
-            _ => {
-                let text = pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" });
-                text.collect::<String>().into_token_stream()
+        Key::Template(pieces) => {
+            if let [Piece::Placeholder(only)] = &pieces[..] {
+                return unique(only.shown.clone());
             }
-        },
+            let text = pieces.iter().map(|piece| if let Piece::Literal(text) = piece { text } else { "*" });
+            text.collect::<String>().into_token_stream()
+        }
         Key::Expression(expr) => unique(expr.to_token_stream().to_string()),
     };
     match keys {

@@ -191,6 +191,7 @@ pub fn run_or_else<F: Future, G>(
 }
 
 /// Makes a future of a synchronous body. It ends in its first poll.
+#[allow(clippy::unused_async)]
 pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
     body()
 }

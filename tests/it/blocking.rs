@@ -79,7 +79,7 @@ pub(crate) fn tool(arguments: &[&str]) {
         let _guard = builder(arguments[0]).build_blocking()?.lock("import").acquire_blocking()?;
         Ok("no number".parse()?)
     };
-    std::process::exit(if run().unwrap_err().is::<std::num::ParseIntError>() { 0 } else { 1 });
+    std::process::exit(i32::from(!run().unwrap_err().is::<std::num::ParseIntError>()));
 }
 
 #[rstest]

@@ -45,8 +45,9 @@ async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
     for call in calls {
         locks.scope(call).await.unwrap();
     }
-    let text =
-        catch_unwind(AssertUnwindSafe(|| assert_lock_order(&locks))).err().map(|panic| panic.downcast::<String>());
+    let text = catch_unwind(AssertUnwindSafe(|| assert_lock_order(&locks)))
+        .err()
+        .map(Box::<dyn std::any::Any + Send>::downcast::<String>);
     text.map_or(Vec::new(), |text| text.unwrap().replace("it::lock_order::", "").lines().map(str::to_owned).collect())
 }
 

@@ -49,7 +49,9 @@ impl LockOrder {
             let Some(outer) = outer else { continue };
             let edge = Edge::Nested { outer: outer.function, inner: site.function, is_reported: false };
             for from in keys.iter().map(|key| outer.class(keys, key)) {
-                wanted.iter().for_each(|to| self.add((from, to), edge));
+                for to in &wanted {
+                    self.add((from, to), edge);
+                }
             }
         }
     }
@@ -60,7 +62,9 @@ impl LockOrder {
         }
         // The application's log must not run under the lock.
         let warnings = self.0.write().add(pair, edge);
-        warnings.iter().for_each(|warning| events::lock_order(warning));
+        for warning in &warnings {
+            events::lock_order(warning);
+        }
     }
 
     #[cfg(feature = "test-util")]

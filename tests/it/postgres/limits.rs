@@ -72,5 +72,5 @@ async fn a_client_that_does_not_read_keeps_no_row() {
         cycle(&other, &key).await;
         is_committed
     };
-    eventually("a batch to commit", || commits()).await;
+    eventually("a batch to commit", &commits).await;
 }

@@ -6,11 +6,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
-use super::relay::Shell;
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
 use crate::run::signals::pass_on_sigpipe;
@@ -156,4 +155,16 @@ fn interpreter(name: &OsStr) -> Option<String> {
     File::open(Some(file).filter(|file| file.is_file())?).ok()?.take(256).read_to_end(&mut start).ok()?;
     let line = String::from_utf8_lossy(start.strip_prefix(b"#!")?);
     line.trim_start_matches([' ', '\t']).split([' ', '\t', '\n']).next().map(str::to_owned)
+}
+
+/// The relay's witness. It is killed on drop.
+pub(super) struct Shell(pub(super) Child);
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        // `try_wait` fails if the shell was reaped with the other children, and its id may be another process's by now.
+        if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
+            let _ = self.0.wait();
+        }
+    }
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::program::Program;
+use super::program::{Program, Shell};
 use crate::run::signals::{FORWARDED, Signals};
 
 /// Prints the number of each signal, and repeats each line. A signal interrupts `read`, so only a closed output ends the loop.
@@ -103,17 +103,5 @@ impl Witness {
 
     fn has_seen(&self, signal: Signal, around: Instant) -> bool {
         self.seen.get(&signal.as_raw()).is_some_and(|seen| around.saturating_duration_since(*seen) < SAME)
-    }
-}
-
-/// The process of the witness. It is killed on drop.
-pub(super) struct Shell(pub(super) Child);
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        // `try_wait` fails if the shell was reaped with the other children, and its id may be another process's by now.
-        if matches!(self.0.try_wait(), Ok(None)) && self.0.kill().is_ok() {
-            let _ = self.0.wait();
-        }
     }
 }

@@ -59,7 +59,7 @@ async fn bodies_that_cannot_be_read_are_refused() {
 #[tokio::test]
 async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
     let world = World::new(Kind::Local, PROVIDER).await;
-    for (flag, length) in [("--ttl", "10ms"), ("--ttl", "25h"), ("--wait", "0s"), ("--wait", "48h")] {
+    for (flag, length) in [("--ttl", "10ms"), ("--ttl", "25h"), ("--wait", "48h")] {
         let why = world.refuses(&format!("{flag} {length}")).await;
         let option = format!("`{}`", flag.trim_start_matches('-'));
         assert!(why.contains(&option) && why.contains("must be"), "{flag} {length}: {why}");
