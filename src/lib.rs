@@ -25,7 +25,7 @@
 //! | .. | Look at |
 //! |---|---|
 //! | know all arguments of the attribute | [`distributed_lock`](macro@distributed_lock) |
-//! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
+//! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
 //! | answer requests with an `Idempotency-Key` once | the module `http` |
@@ -41,7 +41,7 @@
 //! | elect a leader | [`LockRequest::lead`] |
 //! | check the store's settings | [`LockManager::diagnose`] |
 //! | be told of everything that happens to locks | [`LockManagerBuilder::listener`] |
-//! | keep locks somewhere else | [`store`] |
+//! | keep locks somewhere else | [`record`], [`store`] |
 //!
 //! # Cargo features
 //!
@@ -50,6 +50,7 @@
 //! - `tower`: a layer for the header `Idempotency-Key`.
 //! - `tls`: `rediss://` URLs.
 //! - `postgres`: `postgres://` URLs, and locks in transactions. It includes `tls`.
+//! - `mysql`: `mysql://` URLs, for MySQL and MariaDB. It includes `tls`.
 //! - `file`, on by default: `file://` URLs, for the processes of one machine.
 //! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include `tls`.
 //! - `zookeeper-tls`: `zookeepers://` URLs. It needs a C compiler.
@@ -76,7 +77,7 @@ pub use distlock_runtime::{
     Backoff, BlockingGuard, Config, Credentials, DetachableRequest, FencingToken, Finding, Holder, Key, Lease,
     LockError, LockEvent, LockEventKind, LockGuard, LockList, LockManager, LockManagerBuilder, LockMode, LockRequest,
     LockStatus, LostReason, MemoryStore, Mode, OnDrop, OnLost, Release, SavedResult, ServerCheck, Severity,
-    StoreConfig, Waiter, store,
+    StoreConfig, Waiter, record, store,
 };
 
 #[cfg(feature = "conformance")]

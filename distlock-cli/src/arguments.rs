@@ -78,7 +78,7 @@ pub(crate) enum Command {
     },
     /// Deletes a saved result, so that the next call does the work again
     Forget { key: String },
-    /// Creates or repairs the tables in PostgreSQL
+    /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,
     /// Checks the store's settings, and says what to change
     Doctor,

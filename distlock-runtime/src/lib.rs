@@ -17,6 +17,7 @@ mod lease;
 mod admission;
 mod request;
 mod events;
+pub mod record;
 pub mod store;
 mod stores;
 #[cfg(feature = "conformance")]

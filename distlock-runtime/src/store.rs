@@ -1,7 +1,7 @@
 //! The boundary between distlock and what keeps its locks.
 //!
 //! To add a store, implement [`Store`], and give it to a lock manager. Here is one that keeps locks in a map. The feature `conformance` has
-//! the tests that it must pass.
+//! the tests that it must pass. If your database has compare-and-swap, [`record`](crate::record) gives you every feature for less code.
 //!
 //! ```
 //! use std::collections::HashMap;
@@ -79,7 +79,6 @@ mod error;
 mod finding;
 mod forward;
 mod lock;
-#[cfg(any(test, all(unix, feature = "file")))]
 mod owned;
 mod simple;
 mod status;
@@ -96,14 +95,13 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
-#[cfg(any(test, all(unix, feature = "file")))]
 pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};
 pub(crate) use self::status::paged;
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
 use crate::FencingToken;
 
-/// Keeps locks: in Redis, PostgreSQL, etcd, ZooKeeper or Kubernetes, or in the memory of this process.
+/// Keeps locks: on a server, in a folder, or in the memory of this process.
 ///
 /// A store compares and sets in one step, and frees by itself what nobody renews. It knows keys, tokens and times, and nothing of
 /// functions, callers and lock managers. A simple store implements [`acquire`](Self::acquire), [`renew`](Self::renew) and

@@ -3,6 +3,8 @@
 pub(crate) mod memory;
 #[cfg(all(unix, feature = "file"))]
 mod file;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod record;
 #[cfg(feature = "postgres")]
 pub(crate) mod postgres;
@@ -29,3 +31,5 @@ pub(crate) use self::net::certificates::{Certificates, Pem};
 pub use self::net::credentials::Credentials;
 pub(crate) use self::net::credentials::CredentialsProvider;
 pub(crate) use self::net::url::unquoted;
+pub use self::record::backend::{Backend, Change, Found, Search};
+pub use self::record::store::RecordStore;

@@ -6,6 +6,8 @@ mod redis;
 #[cfg(feature = "all-stores")]
 mod postgres;
 #[cfg(feature = "all-stores")]
+mod mysql;
+#[cfg(feature = "all-stores")]
 mod etcd;
 #[cfg(feature = "all-stores")]
 mod zookeeper;
@@ -22,7 +24,7 @@ pub(crate) use self::file::Files;
 pub(crate) use self::memory::Memory;
 pub(crate) use self::redis::Redis;
 #[cfg(feature = "all-stores")]
-pub(crate) use self::{etcd::Etcd, kubernetes::Kubernetes, postgres::Postgres, zookeeper::ZooKeeper};
+pub(crate) use self::{etcd::Etcd, kubernetes::Kubernetes, mysql::Mysql, postgres::Postgres, zookeeper::ZooKeeper};
 use crate::context::connect_to;
 
 /// What a store may have, and a test may need.
@@ -99,7 +101,8 @@ impl Entry {
     fn named(name: &str) -> Entry {
         match name {
             "holds" => Entry::Holder,
-            "waits" => Entry::Waiter,
+            // An expired waiter counts too. Otherwise, one that is left behind would show for only a second.
+            "waits" | "waited" => Entry::Waiter,
             "result" => Entry::Result,
             _ => Entry::Unknown,
         }

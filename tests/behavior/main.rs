@@ -50,6 +50,7 @@ fn stores() -> Vec<Store> {
         Store::redis("redis8", ALL, Options::default().redis_8()).variant_of("redis"),
         Store::new("postgres", ALL, fixture::Postgres::single),
         Store::new("pgbouncer", ALL, fixture::Postgres::pooled).variant_of("postgres"),
+        Store::new("mysql", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Mysql::start),
         Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Etcd::start),
         Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::ZooKeeper::start),
         Store {

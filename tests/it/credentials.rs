@@ -74,6 +74,17 @@ async fn on_postgres() {
     .await;
 }
 
+#[cfg(feature = "mysql")]
+#[tokio::test]
+async fn on_mysql() {
+    let server = harness::mysql::Mysql::start("").await;
+    rotate(server.url(), async |password| {
+        server.run(&format!("ALTER USER app IDENTIFIED BY '{password}'")).await;
+        server.disconnect().await;
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_broken_callback_is_named() {
     let server = Server::start().await;

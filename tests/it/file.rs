@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 use crate::calls::{FOR_EVER, cycle, hold};
 use crate::fixture::{LONG, TIMEOUT, connect, impatient};
 
-async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
+pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
     locks.lock(key).idempotent(FOR_EVER).name("pay").run(async { Ok(value) }).await
 }
 
@@ -142,13 +142,25 @@ async fn a_wrong_folder_is_named() {
     let folder = Folder::new();
     let refusal = async |below: &str| LockManager::connect(folder.url() + below).await.unwrap_err().to_string();
     fs::write(folder.root(), "").unwrap();
-    assert!(refusal("").await.contains("locks` must be a folder"));
+    assert!(refusal("").await.contains("locks` can't be used: it must be a folder"));
     assert!(refusal("/below").await.contains("locks/below` can't be used"));
     fs::remove_file(folder.root()).unwrap();
     fs::create_dir(folder.root()).unwrap();
     fs::set_permissions(folder.root(), Permissions::from_mode(0o777)).unwrap();
     assert!(refusal("").await.contains("not every user may write"));
     crate::config::prefixes_are_apart(&(folder.url() + "/below")).await;
+}
+
+#[tokio::test]
+async fn no_link_is_followed_and_a_deleted_folder_is_noticed() {
+    let (folder, elsewhere) = (Folder::new(), tempfile::tempdir().unwrap());
+    let locks = connect(&format!("{}?prefix=Shop", folder.url())).await;
+    std::os::unix::fs::symlink(elsewhere.path(), folder.root().join("prefix=%53hop")).unwrap();
+    assert!(!pay(&locks, "order:1", 1).await.unwrap_err().is_transient());
+    assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
+    fs::remove_dir_all(folder.root()).unwrap();
+    let error = pay(&locks, "order:1", 1).await.unwrap_err();
+    assert!(error.to_string().contains("was deleted"), "{error}");
 }
 
 #[tokio::test]
@@ -184,8 +196,11 @@ async fn format_1_is_read() {
         fs::create_dir_all(folder.root().join(&name[..2])).unwrap();
         fs::copy(entry.path(), folder.root().join(&name[..2]).join(name)).unwrap();
     }
-    let locks = connect(&folder.url()).await;
-    assert_eq!(pay(&locks, "order:42 ä", 2).await.unwrap(), 1);
+    has_the_records_of_format_1(&connect(&folder.url()).await).await;
+}
+
+pub(crate) async fn has_the_records_of_format_1(locks: &LockManager) {
+    assert_eq!(pay(locks, "order:42 ä", 2).await.unwrap(), 1);
     let status = locks.status("api").await.unwrap();
     let holders: Vec<_> =
         status.holders.iter().map(|holder| (&*holder.owner, holder.mode, holder.is_revoked)).collect();

@@ -39,6 +39,8 @@ mod shapes;
 mod spawn_blocking;
 mod test_util;
 
+#[cfg(feature = "mysql")]
+mod mysql;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "redis")]

@@ -71,6 +71,7 @@ impl LockManagerBuilder {
     /// | `redis-cluster://[user:password@]host[:port],..` | a cluster; the hosts are some of its nodes |
     /// | `redlock://[user:password@]host[:port],..[/db]` | several independent servers: see [`redlock`](Self::redlock) |
     /// | `postgres://[user:password@]host[:port][/database]` | a PostgreSQL: see below |
+    /// | `mysql://[user:password@]host[:port],../database` | MySQL or MariaDB. Cargo feature `mysql` |
     /// | `etcd://[user:password@]host[:port],..` | an etcd cluster. Cargo feature `etcd` |
     /// | `zookeeper://[user:password@]host[:port],..[/root]` | a ZooKeeper ensemble. Cargo feature `zookeeper` |
     /// | `kubernetes://namespace` | Leases in the pod's cluster. Cargo feature `kubernetes` |

@@ -123,7 +123,10 @@ impl StoreError {
     }
 
     /// One error for the attempts at several servers. It is permanent if one of them is.
-    #[cfg_attr(not(any(feature = "postgres", feature = "etcd", feature = "kubernetes")), allow(dead_code))]
+    #[cfg_attr(
+        not(any(feature = "postgres", feature = "mysql", feature = "etcd", feature = "kubernetes")),
+        allow(dead_code)
+    )]
     pub(crate) fn of_all(mut errors: Vec<StoreError>) -> StoreError {
         errors.dedup_by(|one, other| one.text == other.text);
         if let [only] = &errors[..] {

@@ -62,7 +62,7 @@ impl Finding {
     }
 
     /// Judges a server's version, such as `v1.34.2-gke.7`, by the oldest one that is safe.
-    #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
+    #[cfg(any(feature = "mysql", feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
     pub(crate) fn of_version(server: &str, version: &str, oldest: &str) -> Finding {
         let numbers = |version: &str| -> Vec<u32> {
             version.trim_start_matches('v').split(['.', '-', '+']).map_while(|number| number.parse().ok()).collect()

@@ -82,6 +82,13 @@ impl StoreConfig {
         self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
     }
 
+    /// The prefix of a store that keeps it beside its keys. It is empty if there is none.
+    #[cfg(any(feature = "mysql", all(unix, feature = "file")))]
+    pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
+        let prefix = self.prefix().filter(|prefix| *prefix != PREFIX).unwrap_or_default();
+        if prefix.len() > 64 { Err(invalid("prefix", "it may have at most 64 bytes")) } else { Ok(prefix) }
+    }
+
     /// Adds a URL, and takes out the parameters that all stores have.
     pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
         let (url, [prefix, roots, certificate, key]) = take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
@@ -183,7 +190,7 @@ impl Setting {
                 "it is for Redis and etcd; every store takes `?prefix=` in its URL, and PostgreSQL also has `schema`"
             }
             Setting::Schema => "only PostgreSQL has one: use a URL that begins with `postgres://`",
-            Setting::PoolSize => "only PostgreSQL has a connection pool",
+            Setting::PoolSize => "only PostgreSQL has a pool of a fixed size",
             Setting::ConnectTimeout | Setting::Credentials => "it is for stores that distlock connects to",
             Setting::Tls => {
                 "it uses no TLS, and certificates are for a URL with TLS, such as `rediss://` or `postgres://`"

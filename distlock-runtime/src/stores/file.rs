@@ -1,6 +1,7 @@
 //! Keeps locks in a folder, for the processes of one machine.
 
 mod folder;
+mod tree;
 mod envelope;
 mod diagnose;
 
@@ -9,30 +10,23 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-
 use self::folder::Folder;
+use self::tree::Tree;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck};
-use super::config::{PREFIX, StoreConfig};
+use super::config::StoreConfig;
 use super::net::url::decoded;
-use super::record::backend::{Backend, Change, Found, Page, Reply, Wanted};
+use super::record::backend::{Backend, Change, Found, Page, Reply, Search};
 use super::record::store::RecordStore;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::{Finding, Store, StoreError};
 
-const LONGEST_PREFIX: usize = 64;
-
 /// Makes a store. Nothing is created before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("`file://`", &[Prefix, ConnectTimeout], &[Credentials, PoolSize, SkipCheck])?;
     let root = path(config.url())?;
-    let records = match config.prefix().filter(|prefix| *prefix != PREFIX) {
-        None => root.clone(),
-        Some(prefix) if prefix.len() > LONGEST_PREFIX => return Err(invalid("prefix", "it may have at most 64 bytes")),
-        Some(prefix) => root.join(format!("prefix={}", utf8_percent_encode(prefix, NON_ALPHANUMERIC))),
-    };
-    Ok(Arc::new(RecordStore::new(Files(Arc::new(Folder { root, records })), config.connect_timeout())?))
+    let folder = Folder::new(Tree::new(root, config.short_prefix()?));
+    Ok(Arc::new(RecordStore::new(Files(Arc::new(folder)), config.connect_timeout())?))
 }
 
 fn path(url: &str) -> Result<PathBuf, LockError> {
@@ -72,8 +66,12 @@ impl Backend for Files {
     /// The number of a subfolder.
     type Cursor = u8;
 
-    async fn connect(&self, writes: bool) -> Reply<()> {
-        self.blocking(move |folder| folder.check(writes)).await
+    async fn connect(&self) -> Reply<()> {
+        self.blocking(Folder::connect).await
+    }
+
+    async fn ping(&self) -> Reply<()> {
+        self.blocking(Folder::ping).await
     }
 
     async fn get(&self, key: &str) -> Reply<Found<File>> {
@@ -86,25 +84,25 @@ impl Backend for Files {
         self.blocking(move |folder| folder.put_if(&key, old, &change)).await
     }
 
-    async fn keys(&self, wanted: Wanted, from: Option<u8>) -> Reply<Page<u8>> {
+    async fn keys(&self, search: Search, from: Option<u8>) -> Reply<Page<u8>> {
         // A process that ends soon sweeps only one page.
-        let number = from.unwrap_or_else(|| if wanted == Wanted::Expired { fastrand::u8(..) } else { 0 });
-        let next = if wanted == Wanted::Expired { Some(number.wrapping_add(1)) } else { number.checked_add(1) };
-        Ok((self.blocking(move |folder| folder.keys(number, wanted)).await?, next))
+        let number = from.unwrap_or_else(|| if search == Search::Expired { fastrand::u8(..) } else { 0 });
+        let next = if search == Search::Expired { Some(number.wrapping_add(1)) } else { number.checked_add(1) };
+        Ok((self.blocking(move |folder| folder.keys(number, search)).await?, next))
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.blocking(|folder| Ok(diagnose::file_system(&folder.root))).await.into_iter().collect()
+        self.blocking(|folder| Ok(diagnose::file_system(&folder.tree.root))).await.into_iter().collect()
     }
 
     fn locate(&self, key: &str) -> String {
-        folder::name(&self.0.path(key))
+        self.0.locate(key)
     }
 }
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the folder `{}`", self.0.records.display())
+        write!(f, "the folder `{}`", self.0.tree.records().display())
     }
 }
 

@@ -94,7 +94,9 @@ impl MemoryStore {
         state.sweep(now);
         drop(state);
         // A waker runs code of the application.
-        due.iter().for_each(|waker| waker.wake());
+        for waker in due {
+            waker.wake();
+        }
         answer
     }
 }

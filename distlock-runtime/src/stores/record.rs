@@ -3,11 +3,7 @@
 //! A backend keeps the bytes, and knows nothing of locks. The memory store applies the same rules under a mutex.
 
 pub(super) mod rules;
-#[cfg(all(unix, feature = "file"))]
-mod format;
-#[cfg(all(unix, feature = "file"))]
+pub(super) mod format;
 pub(super) mod backend;
-#[cfg(all(unix, feature = "file"))]
 mod step;
-#[cfg(all(unix, feature = "file"))]
 pub(super) mod store;

@@ -31,9 +31,10 @@ macro_rules! with_feature {
 }
 
 static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
-    let built_in: [(&[&str], Open); 7] = [
+    let built_in: [(&[&str], Open); 8] = [
         (redis::SCHEMES, Arc::new(redis::open)),
         (&["postgres", "postgresql"], Arc::new(with_feature!("postgres", postgres))),
+        (&["mysql", "mariadb"], Arc::new(with_feature!("mysql", mysql))),
         (&["etcd", "etcds"], Arc::new(with_feature!("etcd", etcd))),
         (&["zookeeper", "zookeepers"], Arc::new(with_feature!("zookeeper", zookeeper))),
         (&["kubernetes"], Arc::new(with_feature!("kubernetes", kubernetes))),
@@ -125,6 +126,7 @@ mod tests {
     #[test]
     fn a_store_whose_feature_is_off_names_it() {
         for (feature, is_on) in [
+            ("mysql", cfg!(feature = "mysql")),
             ("etcd", cfg!(feature = "etcd")),
             ("zookeeper", cfg!(feature = "zookeeper")),
             ("kubernetes", cfg!(feature = "kubernetes")),

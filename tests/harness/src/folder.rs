@@ -37,35 +37,38 @@ impl Folder {
         list(&self.root().join(below))
             .iter()
             .flat_map(|subfolder| list(subfolder))
-            .filter(|path| path.is_file())
+            .filter(|path| path.is_file() && !path.ends_with(".keep"))
             .collect()
     }
 
     /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. A waiter that has expired is `waited`.
-    pub fn entries(&self, below: &str) -> Vec<(String, String)> {
-        let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
-        let lasts = |until: &str| until.parse::<u128>().unwrap() > now;
+    pub fn entries(&self, below: &str) -> Vec<(String, &'static str)> {
         let records = self.files(below).into_iter().filter(|path| path.extension().is_none());
         let mut entries = Vec::new();
         for text in records.filter_map(|path| fs::read_to_string(path).ok()) {
-            let key =
-                percent_decode_str(text.lines().next().unwrap().rsplit(' ').next().unwrap()).decode_utf8().unwrap();
-            for line in text.lines().skip(3) {
-                match line.split(' ').collect::<Vec<_>>()[..] {
-                    ["holds" | "revoked", _, until, ..] if lasts(until) => {
-                        entries.push((key.to_string(), "holds".to_owned()))
-                    }
-                    ["waits", _, until, ..] => {
-                        entries.push((key.to_string(), if lasts(until) { "waits" } else { "waited" }.to_owned()));
-                    }
-                    ["result", until] => {
-                        entries.extend(lasts(until).then(|| (key.to_string(), "result".to_owned())));
-                        break;
-                    }
-                    _ => {}
-                }
-            }
+            let (head, record) = text.split_once('\n').unwrap();
+            let key = percent_decode_str(head.rsplit(' ').next().unwrap()).decode_utf8().unwrap();
+            entries.extend(kinds(record).into_iter().map(|kind| (key.to_string(), kind)));
         }
         entries
     }
+}
+
+/// What a record has, as for [`Folder::entries`].
+pub fn kinds(record: &str) -> Vec<&'static str> {
+    let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
+    let lasts = |until: &str| until.parse::<u128>().unwrap() > now;
+    let mut kinds = Vec::new();
+    for line in record.lines() {
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["holds" | "revoked", _, until, ..] if lasts(until) => kinds.push("holds"),
+            ["waits", _, until, ..] => kinds.push(if lasts(until) { "waits" } else { "waited" }),
+            ["result", until] => {
+                kinds.extend(lasts(until).then_some("result"));
+                break;
+            }
+            _ => {}
+        }
+    }
+    kinds
 }

@@ -17,6 +17,8 @@ pub mod holders;
 pub mod inspect;
 pub mod kubernetes;
 pub mod monitor;
+#[cfg(feature = "mysql")]
+pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;

@@ -5,8 +5,20 @@ use std::path::Path;
 use super::files::{File, files, none_of};
 
 /// From the top down. A layer may import only what stands below it. So there is no circle among them.
-const LAYERS: &[&str] =
-    &["private", "postgres", "jobs", "manager", "call", "queue", "lease", "admission", "request", "events", "stores"];
+const LAYERS: &[&str] = &[
+    "private",
+    "postgres",
+    "jobs",
+    "manager",
+    "call",
+    "queue",
+    "lease",
+    "admission",
+    "request",
+    "events",
+    "record",
+    "stores",
+];
 
 /// What everybody may import, from the top down, too.
 const GROUND: &[&str] =
@@ -59,8 +71,8 @@ fn only_the_seams_have_time_threads_and_chance() {
 fn may_import(from: &str, to: &str) -> bool {
     let place = |list: &[&str], layer| list.iter().position(|known| *known == layer);
     match (place(LAYERS, from), place(LAYERS, to)) {
-        // Only a lock manager knows which stores there are.
-        (Some(_), Some(_)) if to == "stores" => from == "manager",
+        // Only a lock manager knows which stores there are. `record` publishes a part of them.
+        (Some(_), Some(_)) if to == "stores" => ["manager", "record"].contains(&from),
         (Some(from), Some(to)) => from < to,
         (Some(_), None) => GROUND.contains(&to),
         // In unit tests alone.

@@ -16,7 +16,7 @@ use crate::loss::{Ahead, Broken, CLIENTS, Loss, POSTGRES, SAVED, SERVER, STEP, S
 use crate::plan::{Fault, FaultKind};
 use crate::settings::Topology;
 use crate::world::World;
-use crate::{postgres, rights};
+use crate::{mysql, postgres, rights};
 
 /// The faults of clients and of their ways to the servers.
 pub(crate) async fn break_clients(world: &World, clients: &mut Clients, faults: &[Fault], until: Instant) -> usize {
@@ -129,6 +129,9 @@ pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instan
 async fn of_server(world: &World, fault: &Fault) {
     if let Some(server) = world.postgres() {
         return postgres::strike(world, server, fault).await;
+    }
+    if let Some(server) = world.mysql() {
+        return mysql::strike(server, fault).await;
     }
     if let Some(servers) = world.consensus() {
         return servers.strike(fault).await;

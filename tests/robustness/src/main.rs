@@ -11,6 +11,7 @@ mod world;
 mod rights;
 mod postgres;
 mod consensus;
+mod mysql;
 mod plan;
 mod inject;
 mod watch;

@@ -153,6 +153,9 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     let forbidden = FaultKind::Forbid(rights[random.usize(..rights.len())]);
     let harmless: &[FaultKind] = match topology {
         Topology::Postgres => &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, forbidden],
+        Topology::Mysql => {
+            &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, FaultKind::Forbid("INSERT")]
+        }
         _ if topology.has_consensus() => &[],
         _ => &[FaultKind::Pause, FaultKind::Disconnect, FaultKind::ForgetScripts, FaultKind::OutOfMemory, forbidden],
     };
@@ -160,7 +163,11 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     let at = random.usize(..harmless.len() + more.len());
     let kind = harmless.iter().chain(more).nth(at).copied().unwrap_or(FaultKind::Pause);
     // These need more time until all is well again.
-    let pace = if topology.has_consensus() { 4 } else { 1 + u32::from(topology == Topology::Postgres) };
+    let pace = if topology.has_consensus() {
+        4
+    } else {
+        1 + u32::from(matches!(topology, Topology::Postgres | Topology::Mysql))
+    };
     let after = Duration::from_millis(random.u64(200..1_500)) * pace;
     let lasts = TTL.mul_f64(0.1 + 1.4 * random.f64());
     // As many as there are locks of all kinds.
@@ -222,6 +229,7 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::StepServer(5),
             FaultKind::StepServer(-5),
         ],
+        Topology::Mysql => &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::RestartWithData],
         Topology::File => &[],
         Topology::Etcd | Topology::Zookeeper => {
             &[FaultKind::Freeze, FaultKind::RestartWithData, FaultKind::Isolate, FaultKind::LoseQuorum]
@@ -263,6 +271,7 @@ mod tests {
             (Topology::Cluster, 22),
             (Topology::Redlock, 19),
             (Topology::Postgres, 17),
+            (Topology::Mysql, 16),
             (Topology::Etcd, 14),
             (Topology::Kubernetes, 16),
         ] {

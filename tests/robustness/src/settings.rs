@@ -17,7 +17,7 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, etcd, zookeeper, kubernetes or file. `all` has each for its part of the time.
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` has each for its part of the time.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with five tasks each.
@@ -63,6 +63,7 @@ pub(crate) enum Topology {
     Cluster,
     Redlock,
     Postgres,
+    Mysql,
     Etcd,
     Zookeeper,
     Kubernetes,
@@ -113,6 +114,7 @@ impl Topology {
             Topology::Cluster => "cluster",
             Topology::Redlock => "redlock",
             Topology::Postgres => "postgres",
+            Topology::Mysql => "mysql",
             Topology::Etcd => "etcd",
             Topology::Zookeeper => "zookeeper",
             Topology::Kubernetes => "kubernetes",

@@ -6,10 +6,11 @@ use std::time::Duration;
 use harness::cluster::Cluster;
 use harness::eventually::within;
 use harness::folder::Folder;
+use harness::mysql::Mysql;
 use harness::postgres::Postgres;
 use harness::proxy::Proxy;
 use harness::sentinel::{Guarded, Passwords, SERVICE, Sentinel};
-use harness::server::Server;
+use harness::server::{Server, free_port};
 use redis::cmd;
 use tokio::time::sleep;
 
@@ -18,7 +19,7 @@ use crate::consensus::Consensus;
 use crate::journal::Journal;
 use crate::loss::CONFIRMED_FAILOVER;
 use crate::settings::Topology;
-use crate::{postgres, rights};
+use crate::{mysql, postgres, rights};
 
 /// After a fault, servers that agree again on who does what: sentinels look at a server that is not what they take it for for up to
 /// half a minute.
@@ -51,6 +52,7 @@ enum Servers {
     Guarded(Guarded),
     Cluster(Cluster),
     Postgres(Postgres),
+    Mysql(Mysql),
     Consensus(Box<Consensus>),
     Folder(Folder),
 }
@@ -80,6 +82,7 @@ impl World {
             }
             Topology::File => Servers::Folder(Folder::new()),
             Topology::Postgres => Servers::Postgres(postgres::start().await),
+            Topology::Mysql => Servers::Mysql(mysql::start().await),
             Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes => {
                 Servers::Consensus(Box::new(Consensus::start(topology).await))
             }
@@ -94,7 +97,11 @@ impl World {
     /// Why something may be forgotten when a primary is replaced.
     pub(crate) fn failover(&self) -> &'static str {
         let replicas = match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => 0,
+            Servers::Plain(_)
+            | Servers::Postgres(_)
+            | Servers::Mysql(_)
+            | Servers::Consensus(_)
+            | Servers::Folder(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
@@ -117,6 +124,10 @@ impl World {
         if let Servers::Postgres(server) = &self.servers { Some(server) } else { None }
     }
 
+    pub(crate) fn mysql(&self) -> Option<&Mysql> {
+        if let Servers::Mysql(server) = &self.servers { Some(server) } else { None }
+    }
+
     pub(crate) fn consensus(&self) -> Option<&Consensus> {
         if let Servers::Consensus(servers) = &self.servers { Some(servers) } else { None }
     }
@@ -127,7 +138,7 @@ impl World {
             Servers::Plain(servers) => servers,
             Servers::Guarded(guarded) => &guarded.servers,
             Servers::Cluster(cluster) => &cluster.nodes,
-            Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => &[],
+            Servers::Postgres(_) | Servers::Mysql(_) | Servers::Consensus(_) | Servers::Folder(_) => &[],
         }
     }
 
@@ -146,6 +157,7 @@ impl World {
                 }
             }
             Servers::Postgres(server) => links.push(Proxy::before_postgres(server).await),
+            Servers::Mysql(server) => links.push(Proxy::start_before(server.address(), free_port()).await),
             Servers::Consensus(servers) => links = servers.links().await,
             Servers::Guarded(_) | Servers::Cluster(_) | Servers::Folder(_) => {}
         }
@@ -168,6 +180,9 @@ impl World {
                 format!("redis-cluster://{}", hosts.join(","))
             }
             Servers::Postgres(server) => links.first().map_or_else(|| server.url(), Proxy::url),
+            Servers::Mysql(server) => {
+                server.url_at(&links.first().map_or_else(|| server.address(), Proxy::address)) + "?ssl-mode=disabled"
+            }
             Servers::Consensus(servers) => servers.url(links),
             Servers::Folder(folder) => folder.url(),
         }
@@ -175,7 +190,7 @@ impl World {
 
     /// The same for the clients' user.
     pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
-        if self.topology.has_consensus() || self.topology == Topology::File {
+        if self.topology.has_consensus() || matches!(self.topology, Topology::File | Topology::Mysql) {
             self.url(links)
         } else {
             rights::logged_in(&self.url(links))
@@ -187,6 +202,7 @@ impl World {
         match self.topology {
             // A prepared statement has no SQL in it, but a token: a UUID of version 4.
             Topology::Postgres | Topology::Zookeeper => "-4",
+            Topology::Mysql => "COMMIT",
             // TLS shows nothing.
             Topology::Kubernetes => "",
             _ => "lock:",
@@ -225,7 +241,11 @@ impl World {
     /// Has another server take the place of a primary, by command.
     pub(crate) async fn fail_over(&self, primary: &Server, victim: usize) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
+            Servers::Plain(_)
+            | Servers::Postgres(_)
+            | Servers::Mysql(_)
+            | Servers::Consensus(_)
+            | Servers::Folder(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
                 // It refuses while one is under way, or where it knows of no sound replica.
@@ -267,7 +287,11 @@ impl World {
     /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from clients; or mends that.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
+            Servers::Plain(_)
+            | Servers::Postgres(_)
+            | Servers::Mysql(_)
+            | Servers::Consensus(_)
+            | Servers::Folder(_) => {}
             Servers::Guarded(_) => {
                 let change = if is_cut_off { Proxy::blackhole } else { Proxy::pass };
                 primary.link().into_iter().for_each(change);
@@ -321,7 +345,11 @@ impl World {
     /// Waits until there are as many primaries as there are to be, and everybody knows them.
     pub(crate) async fn settles(&self) {
         match &self.servers {
-            Servers::Plain(_) | Servers::Postgres(_) | Servers::Consensus(_) | Servers::Folder(_) => {}
+            Servers::Plain(_)
+            | Servers::Postgres(_)
+            | Servers::Mysql(_)
+            | Servers::Consensus(_)
+            | Servers::Folder(_) => {}
             Servers::Guarded(guarded) => {
                 let settled = || async {
                     let primaries = self.primaries().await;
@@ -365,15 +393,12 @@ impl World {
             if let Some(servers) = self.consensus() {
                 left.extend(servers.nodes().await);
             }
-            if let Servers::Folder(folder) = &self.servers {
-                left.extend(
-                    folder
-                        .entries("")
-                        .into_iter()
-                        .filter(|(_, kind)| kind == "holds" || kind == "waits")
-                        .map(|(key, _)| key),
-                );
-            }
+            let entries = match &self.servers {
+                Servers::Folder(folder) => folder.entries(""),
+                Servers::Mysql(server) => server.entries("").await,
+                _ => Vec::new(),
+            };
+            left.extend(entries.into_iter().filter(|(_, kind)| ["holds", "waits"].contains(kind)).map(|(key, _)| key));
             // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
             left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));
             left

@@ -8,9 +8,9 @@ use self::Source::{Conda, Debian};
 use crate::debian;
 use crate::run::{TARGET, runs, succeed};
 
-pub(crate) const STORES: &[&str] = &["redis", "postgres", "etcd", "zookeeper", "kubernetes"];
+pub(crate) const STORES: &[&str] = &["redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
 
-const WITH_FILE: &[&str] = &["file", "redis", "postgres", "etcd", "zookeeper", "kubernetes"];
+const WITH_FILE: &[&str] = &["file", "redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
 
 enum Source {
     /// A check whether the machine has the program, from wherever.
@@ -32,6 +32,8 @@ const NEEDS: &[Need] = &[
     ("redis-server", &["redis"], Conda("8", "redis-server")),
     ("postgresql", &["postgres"], Debian(|| runs("initdb", "-V") || is_below("/usr/lib/postgresql", "bin/initdb"))),
     ("pgbouncer", &["postgres"], Debian(|| runs("pgbouncer", "-V") || exists("/usr/sbin/pgbouncer"))),
+    ("mariadb-server-core", &["mysql"], Debian(|| runs("mariadbd", "-V") || exists("/usr/sbin/mariadbd"))),
+    ("mariadb-client-core", &["mysql"], Debian(|| runs("my_print_defaults", "-V"))),
     ("etcd-server", &["etcd", "kubernetes"], Debian(|| runs("etcd", "--version"))),
     ("etcd-client", &["etcd"], Debian(|| runs("etcdctl", "version"))),
     ("libzookeeper-java", &["zookeeper"], Debian(|| exists("/usr/share/java/zookeeper.jar"))),
@@ -42,6 +44,7 @@ const NEEDS: &[Need] = &[
     ("protobuf-compiler", &["compare"], Debian(|| runs("protoc", "--version"))),
     ("libprotobuf-dev", &["compare"], Debian(|| exists("/usr/include/google/protobuf/descriptor.proto"))),
     ("prometheus", &["full"], Debian(|| runs("prometheus", "--version") && runs("promtool", "--version"))),
+    ("mysql-server", &["full"], Conda("9", "mysqld")),
     ("rust", &["full"], Conda(env!("CARGO_PKG_RUST_VERSION"), "cargo")),
 ];
 

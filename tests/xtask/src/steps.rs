@@ -54,6 +54,7 @@ const FULL: &[Step<'_>] = &[
         "PostgreSQL alone",
         "cargo clippy --package distlock --no-default-features --features postgres -- --deny warnings",
     ),
+    ("MySQL alone", "cargo clippy --package distlock --no-default-features --features mysql -- --deny warnings"),
     ("etcd alone", "cargo clippy --package distlock --no-default-features --features etcd -- --deny warnings"),
     (
         "ZooKeeper alone",
@@ -93,7 +94,7 @@ fn all_stores(sample: &str) -> Result<(), String> {
     let foreground = || {
         in_order(&[("tests", &skip_missing(tests, STORES))])?;
         // etcd, ZooKeeper and Kubernetes each need most of a core.
-        random_faults(&[REDIS_TOPOLOGIES, &["postgres", "file"]].concat())?;
+        random_faults(&[REDIS_TOPOLOGIES, &["postgres", "mysql", "file"]].concat())?;
         let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
         stores.try_for_each(|store| random_faults(&[store]))
     };
@@ -108,7 +109,11 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
         // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
         "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
         "file" => ("file::", &[store]),
-        "redis" => ("--skip postgres --skip http::sqlx:: --skip coordination:: --skip project::", REDIS_TOPOLOGIES),
+        "mysql" => ("mysql", &[store]),
+        "redis" => (
+            "--skip postgres --skip mysql --skip http::sqlx:: --skip coordination:: --skip project::",
+            REDIS_TOPOLOGIES,
+        ),
         "postgres" => ("postgres http::sqlx::", &[store]),
         "etcd" | "zookeeper" | "kubernetes" => (&format!("coordination::{store}::"), &[store]),
         _ => return Err(format!("unknown store `{store}`; there are memory, file, {}", STORES.join(", "))),
@@ -166,6 +171,8 @@ pub(crate) fn full() -> Result<(), String> {
     }
     needs::install(&[STORES, &["compare", "full"]].concat())?;
     all_stores("BEHAVIOR_SAMPLE=false")?;
+    let mysqld = format!("DISTLOCK_MYSQLD={}", needs::prefix("mysql-server", "9").join("bin/mysqld").display());
+    in_order(&[("MySQL", &format!("{mysqld} {}", cargo!(test "--quiet --test behavior --test it -- mysql")))])?;
     timed("the oldest Rust", oldest::rust)?;
     timed("the oldest redis", oldest::redis)?;
     timed("planted faults", plant::all)?;

@@ -2,7 +2,8 @@
 
 use crc::{CRC_32_ISCSI, Crc};
 
-use crate::stores::record::backend::{Row, unword, word};
+use crate::stores::record::backend::Change;
+use crate::stores::record::format::{unword, word};
 
 const VERSION: &str = "distlock file 1 ";
 
@@ -17,9 +18,9 @@ pub(super) struct Head {
     pub(super) expires: u64,
 }
 
-pub(super) fn wrap(key: &str, Row { text, held_until, expires }: &Row) -> String {
-    let rest = format!("{held_until} {expires} {}\n{text}", word(key));
-    format!("{VERSION}{:08x} {rest}", CHECKSUM.checksum(rest.as_bytes()))
+pub(super) fn wrap(key: &str, Change { record, held_until, expires, .. }: &Change) -> Option<String> {
+    let rest = format!("{held_until} {expires} {}\n{}", word(key), record.as_ref()?);
+    Some(format!("{VERSION}{:08x} {rest}", CHECKSUM.checksum(rest.as_bytes())))
 }
 
 /// Returns the record, if the file is whole and is that of `key`.

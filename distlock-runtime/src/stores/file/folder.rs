@@ -5,19 +5,21 @@
 //! read, and checks that this still has the name. A process that is paused just then blocks this one key.
 
 use std::fmt::Write as _;
-use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, flock, fstat, linkat, renameat, statat, unlinkat};
+use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 
 use super::envelope::{self, LONGEST_HEAD};
+use super::tree::{Tree, existing, open, temporary_name};
 use crate::clock::unix_micros;
 use crate::store::StoreError;
-use crate::stores::record::backend::{Change, Found, Reply, Wanted, damaged};
-use crate::task;
+use crate::stores::record::backend::{Change, Found, Reply, Search, damaged};
+use crate::sync::Mutex;
 
 /// A record with the longest result and 10,000 holders has less than a quarter of this.
 const LONGEST_FILE: u64 = 64 << 20;
@@ -25,158 +27,158 @@ const LONGEST_FILE: u64 = 64 << 20;
 /// After this many seconds, a temporary file is one that a killed process has left.
 const ABANDONED: u64 = 3_600;
 
+/// Within this many seconds, the kernel has written a folder to the disk by itself.
+const WRITTEN_BACK: u64 = 60;
+
 pub(super) struct Folder {
-    /// That of the URL. Its owner and its permissions count for all below it.
-    pub(super) root: PathBuf,
-    /// The root, or the folder of a prefix in it.
-    pub(super) records: PathBuf,
+    pub(super) tree: Tree,
+    /// For each subfolder, the file whose last swap has failed.
+    contended: [Mutex<String>; 256],
 }
 
 impl Folder {
-    pub(super) fn path(&self, key: &str) -> PathBuf {
-        let mut hash = String::new();
-        Sha256::digest(key).iter().for_each(|byte| _ = write!(hash, "{byte:02x}"));
-        self.records.join(hash.get(..2).unwrap_or_default()).join(&hash)
+    pub(super) fn new(tree: Tree) -> Folder {
+        Folder { tree, contended: std::array::from_fn(|_| Mutex::default()) }
     }
 
-    /// Creates the root if it is missing.
-    pub(super) fn check(&self, writes: bool) -> Reply<()> {
-        let root =
-            self.create(&self.root).and_then(|()| self.root.metadata()).map_err(|error| explain(&self.root, &error))?;
-        if !root.is_dir() || root.mode() & 0o002 != 0 {
-            let root = self.root.display();
-            return Err(StoreError::permanent(format!(
-                "`{root}` must be a folder in which not every user may write; name a new folder, and distlock creates it"
-            )));
-        }
-        if writes {
-            self.temporary(&self.path(""), "ping").map_err(|error| explain(&self.records, &error))?;
-        }
-        Ok(())
+    pub(super) fn locate(&self, key: &str) -> String {
+        format!("the file `{}`", self.path(key).display())
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        let (number, name) = hash(key);
+        self.tree.records().join(format!("{number:02x}/{name}"))
+    }
+
+    pub(super) fn connect(&self) -> Reply<()> {
+        self.tree.root().map(drop).map_err(|error| explain(&self.tree.root, &error))
+    }
+
+    pub(super) fn ping(&self) -> Reply<()> {
+        let written = self.for_writing(0).and_then(|folder| self.temporary(&folder, "ping").map(drop));
+        written.map_err(|error| explain(&self.tree.records(), &error))
     }
 
     pub(super) fn get(&self, key: &str) -> Reply<Found<File>> {
-        let (path, now) = (self.path(key), unix_micros());
-        let Some((bytes, file)) = read(&path, LONGEST_FILE)? else { return Ok(Found { record: None, now }) };
-        let text = envelope::unwrap(key, &bytes).ok_or_else(|| damaged(&name(&path)))?;
+        let ((number, name), now) = (hash(key), unix_micros());
+        let failed = |error| explain(&self.path(key), &error);
+        let none = Found { record: None, now };
+        let Some(folder) = self.tree.subfolder(number, false).map_err(failed)? else { return Ok(none) };
+        let Some((bytes, file)) = read(&folder, &name, LONGEST_FILE).map_err(failed)? else { return Ok(none) };
+        let text = envelope::unwrap(key, &bytes).ok_or_else(|| damaged(&self.locate(key)))?;
+        // Its writer may not have synced the folder yet, and a result that was replayed must not vanish.
+        if text.contains("\nresult ") && !is_older(&file, WRITTEN_BACK) {
+            folder.sync_all().map_err(failed)?;
+        }
         Ok(Found { record: Some((text.to_owned(), file)), now })
     }
 
     pub(super) fn put_if(&self, key: &str, old: Option<File>, change: &Change) -> Reply<bool> {
-        let path = self.path(key);
-        let new = change.row.as_ref().map(|row| self.temporary(&path, &envelope::wrap(key, row))).transpose();
-        let is_swapped = new.and_then(|new| swap(&path, old, new.as_ref())).map_err(|error| explain(&path, &error))?;
+        let (number, name) = hash(key);
+        let failed = |error| explain(&self.path(key), &error);
+        let folder = self.for_writing(number).map_err(failed)?;
+        // Whoever has lost a race locks before the slow write. Otherwise, a busy process would always be ahead.
+        let contended = self.contended.get(usize::from(number));
+        let has_lost = contended.is_some_and(|last| *last.lock() == name);
+        if let Some(old) = old.as_ref().filter(|_| has_lost)
+            && !claim(&folder, &name, old).map_err(failed)?
+        {
+            return Ok(false);
+        }
+        let new = envelope::wrap(key, change).map(|text| self.temporary(&folder, &text)).transpose().map_err(failed)?;
+        let is_swapped = swap(&folder, &name, old, new).map_err(failed)?;
+        if let Some(last) = contended.filter(|_| has_lost || !is_swapped) {
+            *last.lock() = if is_swapped { String::new() } else { name };
+        }
         if is_swapped && change.is_durable {
-            sync_parent(&path).map_err(|error| explain(&path, &error).after_unanswered())?;
+            folder.sync_all().map_err(|error| failed(error).after_unanswered())?;
         }
         Ok(is_swapped)
     }
 
-    /// A file that can't be read is left out. The calls for its key get the error.
-    pub(super) fn keys(&self, subfolder: u8, wanted: Wanted) -> Reply<Vec<String>> {
-        let (subfolder, now) = (self.records.join(format!("{subfolder:02x}")), unix_micros());
-        let Some(entries) = existing(fs::read_dir(&subfolder)).map_err(|error| explain(&subfolder, &error))? else {
-            return Ok(Vec::new());
-        };
-        let mut keys = Vec::new();
-        for path in entries.flatten().map(|entry| entry.path()) {
-            if !is_temporary(&path) {
-                let head = read(&path, LONGEST_HEAD).ok().flatten().and_then(|(bytes, _)| envelope::head(&bytes));
-                let head = head
-                    .filter(|head| if wanted == Wanted::Held { head.held_until > now } else { head.expires <= now });
-                keys.extend(head.map(|head| head.key).filter(|key| self.path(key) == path));
-            } else if path.metadata().is_ok_and(|file| file.mtime().unsigned_abs() + ABANDONED < now / 1_000_000) {
-                drop(fs::remove_file(path));
+    /// A damaged file is left out. The calls for its key get the error.
+    pub(super) fn keys(&self, number: u8, search: Search) -> Reply<Vec<String>> {
+        self.search(number, search).map_err(|error| explain(&self.tree.records().join(format!("{number:02x}")), &error))
+    }
+
+    fn search(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
+        let (mut keys, now) = (Vec::new(), unix_micros());
+        let Some(folder) = self.tree.subfolder(number, false)? else { return Ok(keys) };
+        for entry in Dir::read_from(&folder)? {
+            let entry = entry?;
+            let name = entry.file_name().to_str().unwrap_or_default();
+            if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+                let file = read(&folder, name, LONGEST_HEAD);
+                // A list must not leave out a lock in silence, and one file must not stop the sweep.
+                let file = if search == Search::Held { file? } else { file.ok().flatten() };
+                let head = file
+                    .and_then(|(bytes, _)| envelope::head(&bytes))
+                    .filter(|head| if search == Search::Held { head.held_until > now } else { head.expires <= now });
+                keys.extend(head.map(|head| head.key).filter(|key| hash(key) == (number, name.to_owned())));
+            } else if name.strip_suffix(".new").is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
+                && open(&folder, name, OFlags::RDONLY).is_ok_and(|file| is_older(&file, ABANDONED))
+            {
+                let _ = unlinkat(&folder, name, AtFlags::empty());
             }
         }
         Ok(keys)
     }
 
-    /// Writes a file beside `path`. It is always synced: otherwise a power failure could leave an empty record, which stops its key.
-    fn temporary(&self, path: &Path, text: &str) -> io::Result<Temporary> {
-        let temporary = Temporary(path.with_file_name(format!("{}.new", task::uuid())));
-        let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary.0);
-        let mut file = match create() {
-            Err(error) if error.kind() == ErrorKind::NotFound => self.create(parent(path)).and_then(|()| create()),
-            created => created,
-        }?;
-        self.adopt(&file, 0o660)?;
+    fn for_writing(&self, number: u8) -> io::Result<File> {
+        self.tree.subfolder(number, true)?.ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    /// The file is always synced: otherwise a power failure could leave an empty record, which stops its key.
+    fn temporary<'a>(&self, folder: &'a File, text: &str) -> io::Result<Temporary<'a>> {
+        let temporary = Temporary { folder, name: temporary_name() };
+        let mut file = open(folder, &temporary.name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        self.tree.adopt(&file, 0o660)?;
         file.write_all(text.as_bytes())?;
         file.sync_data()?;
         Ok(temporary)
     }
-
-    /// Creates a folder with its parents, for this user alone.
-    fn create(&self, folder: &Path) -> io::Result<()> {
-        if folder.try_exists()? {
-            return Ok(());
-        }
-        self.create(parent(folder))?;
-        match DirBuilder::new().mode(0o700).create(folder) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            Ok(()) if folder.starts_with(&self.root) => self.adopt(&File::open(folder)?, 0o770)?,
-            _ => {}
-        }
-        sync_parent(folder)
-    }
-
-    /// Shares a new file with the root's group, if that may write there. And what the superuser creates must not lock the owner out.
-    fn adopt(&self, file: &File, shared_mode: u32) -> io::Result<()> {
-        let (root, own) = (self.root.metadata()?, file.metadata()?);
-        let is_shared = root.mode() & 0o020 != 0;
-        let owner = Some(root.uid()).filter(|owner| own.uid() == 0 && *owner != 0);
-        if owner.is_some() || is_shared && own.gid() != root.gid() {
-            fchown(file, owner, Some(root.gid()))?;
-        }
-        if is_shared { file.set_permissions(Permissions::from_mode(shared_mode)) } else { Ok(()) }
-    }
 }
 
-/// Returns `false` if the record has changed since `old` was read, or is being changed.
-fn swap(path: &Path, old: Option<File>, new: Option<&Temporary>) -> io::Result<bool> {
-    let Some(old) = old else {
-        return match new.map_or(Ok(()), |new| fs::hard_link(&new.0, path)) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-            linked => linked.map(|()| true),
-        };
-    };
-    match flock(&old, FlockOperation::NonBlockingLockExclusive) {
-        Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
+/// The number of a key's subfolder, and the name of its file.
+fn hash(key: &str) -> (u8, String) {
+    let (hash, mut name) = (Sha256::digest(key), String::new());
+    hash.iter().for_each(|byte| _ = write!(name, "{byte:02x}"));
+    (hash.first().copied().unwrap_or_default(), name)
+}
+
+/// Locks `old` until it is closed. Returns `false` if it is no longer the record, or is being replaced.
+fn claim(folder: &File, name: &str, old: &File) -> io::Result<bool> {
+    match flock(old, FlockOperation::NonBlockingLockExclusive) {
+        Err(Errno::WOULDBLOCK) => return Ok(false),
         locked => locked?,
     }
-    let inode = |file: Metadata| (file.dev(), file.ino());
-    if existing(path.metadata())?.map(inode) != Some(inode(old.metadata()?)) {
-        return Ok(false);
+    let (old, named) = (fstat(old)?, existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?);
+    Ok(named.is_some_and(|named| (named.st_dev, named.st_ino) == (old.st_dev, old.st_ino)))
+}
+
+fn swap(folder: &File, name: &str, old: Option<File>, new: Option<Temporary<'_>>) -> io::Result<bool> {
+    match (old, new) {
+        (None, None) => {}
+        (None, Some(new)) => match linkat(folder, &new.name, folder, name, AtFlags::empty()) {
+            Err(Errno::EXIST) => return Ok(false),
+            linked => linked?,
+        },
+        (Some(old), _) if !claim(folder, name, &old)? => return Ok(false),
+        (Some(_locked), Some(new)) => renameat(folder, &new.name, folder, name)?,
+        (Some(_locked), None) => unlinkat(folder, name, AtFlags::empty())?,
     }
-    new.map_or_else(|| fs::remove_file(path), |new| fs::rename(&new.0, path)).map(|()| true)
+    Ok(true)
 }
 
-fn read(path: &Path, limit: u64) -> Reply<Option<(Vec<u8>, File)>> {
-    let read = File::open(path).and_then(|file| {
-        let mut bytes = Vec::with_capacity(1_024);
-        (&file).take(limit).read_to_end(&mut bytes)?;
-        Ok((bytes, file))
-    });
-    existing(read).map_err(|error| explain(path, &error))
+fn read(folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
+    let Some(file) = existing(open(folder, name, OFlags::RDONLY))? else { return Ok(None) };
+    let mut bytes = Vec::with_capacity(1_024);
+    (&file).take(limit).read_to_end(&mut bytes)?;
+    Ok(Some((bytes, file)))
 }
 
-fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
-    match found {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found.map(Some),
-    }
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent(path))?.sync_all()
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent().unwrap_or(path)
-}
-
-pub(super) fn name(path: &Path) -> String {
-    format!("the file `{}`", path.display())
+fn is_older(file: &File, seconds: u64) -> bool {
+    file.metadata().is_ok_and(|file| file.mtime().unsigned_abs() + seconds < unix_micros() / 1_000_000)
 }
 
 fn explain(path: &Path, error: &io::Error) -> StoreError {
@@ -193,20 +195,21 @@ fn explain(path: &Path, error: &io::Error) -> StoreError {
             StoreError::permanent(format!("{text}; this user must be able to write in the folder"))
         }
         InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => StoreError::permanent(text),
+        _ if Errno::from_io_error(error) == Some(Errno::LOOP) => {
+            StoreError::permanent(format!("{text}; distlock follows no symbolic link inside its folder"))
+        }
         _ => StoreError::transient(text),
     }
 }
 
 /// The name of a new record before it is put in place. The name is removed when this is dropped.
-struct Temporary(PathBuf);
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        drop(fs::remove_file(&self.0));
-    }
+struct Temporary<'a> {
+    folder: &'a File,
+    name: String,
 }
 
-fn is_temporary(path: &Path) -> bool {
-    let stem = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
-    path.extension().is_some_and(|extension| extension == "new") && uuid::Uuid::try_parse(stem).is_ok()
+impl Drop for Temporary<'_> {
+    fn drop(&mut self) {
+        let _ = unlinkat(self.folder, &self.name, AtFlags::empty());
+    }
 }

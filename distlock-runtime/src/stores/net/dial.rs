@@ -19,7 +19,7 @@ use crate::store::StoreError;
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// TLS and a login take fewer round trips than this.
-const MOST_ROUND_TRIPS: u32 = 8;
+pub(crate) const MOST_ROUND_TRIPS: u32 = 8;
 
 pub(crate) trait DialError {
     /// Whether the server has answered with something that somebody has to fix, such as a wrong password.

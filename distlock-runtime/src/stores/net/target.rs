@@ -67,21 +67,33 @@ impl Target {
         url: &Parsed,
         config: &StoreConfig,
     ) -> Result<Target, LockError> {
-        let StoreConfig { certificates, credentials, .. } = config;
+        let certificates = &config.certificates;
         if tls.is_none() {
             certificates
                 .none_for(&format!("the URL asks for no TLS; begin it with `{}s://`", store.to_ascii_lowercase()))?;
         }
-        Ok(Target {
+        let tls = tls.map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols)).transpose()?;
+        Ok(Target::with_tls(store, hosts, tls, url, config))
+    }
+
+    pub(crate) fn with_tls(
+        store: &'static str,
+        hosts: Vec<Host>,
+        tls: Option<Tls>,
+        url: &Parsed,
+        config: &StoreConfig,
+    ) -> Target {
+        let StoreConfig { certificates, credentials, .. } = config;
+        Target {
             store,
             next_host: fastrand::usize(..hosts.len()).into(),
             hosts,
-            tls: tls.map(|protocols| Tls::new(Trust::AuthorityAndName, certificates, protocols)).transpose()?,
+            tls,
             connect_timeout: config.connect_timeout(),
             credentials: credentials.clone(),
             has_identity: url.login.is_some() || credentials.0.is_some() || certificates.client.is_some(),
             login: url.login.clone(),
-        })
+        }
     }
 
     pub(crate) fn transport(&self) -> Finding {

@@ -1,71 +1,102 @@
 //! What keeps the records of a [`RecordStore`](super::store::RecordStore).
 
 use std::fmt;
+use std::future::ready;
 
-pub(crate) use super::format::{unword, word};
 use crate::store::{Finding, StoreError};
 
 pub(crate) type Reply<T> = Result<T, StoreError>;
 
-/// A map from keys to texts, with compare-and-swap and a clock. All times are microseconds since 1970 by that clock.
+pub(crate) type Page<C> = (Vec<String>, Option<C>);
+
+/// A map from keys to texts, with compare-and-swap and a clock that all processes share. Times are microseconds since 1970 by that clock.
 ///
-/// Its methods run on the store's own Tokio runtime, and are dropped at their timeout. In one process, the requests for one key come
-/// one after the other.
-pub(crate) trait Backend: fmt::Debug + Send + Sync + 'static {
-    /// What tells one write of a key from any other.
+/// Its methods run on the store's own Tokio runtime, which they must not block. They are dropped at their timeout. In one process, the
+/// requests for one key come one after the other. Its `Debug` text appears in errors, so it must show no secret.
+pub trait Backend: fmt::Debug + Send + Sync + 'static {
+    /// What tells one write of a key from any other, also after the key was deleted in between.
     type Version: Send;
     /// Where a page of keys begins.
     type Cursor: Send + 'static;
 
-    /// Checks that the backend can be reached, and takes writes if `writes`.
-    fn connect(&self, writes: bool) -> impl Future<Output = Reply<()>> + Send;
+    /// Reads the latest record of a key, and the clock. A key has up to 1,024 bytes, and is compared byte by byte.
+    fn get(&self, key: &str) -> impl Future<Output = Result<Found<Self::Version>, StoreError>> + Send;
 
-    fn get(&self, key: &str) -> impl Future<Output = Reply<Found<Self::Version>>> + Send;
-
-    /// Writes or deletes a record, if the key still has the `old` version, or still none. Returns whether it did.
-    fn put_if(&self, key: &str, old: Option<Self::Version>, change: Change)
-    -> impl Future<Output = Reply<bool>> + Send;
+    /// Writes or deletes a record, if the key still has the `old` version, or still has none. Returns whether it did.
+    ///
+    /// Don't wait for another writer: return `false`, and the store tries again. If the write may have been made, or may still be, return
+    /// [`StoreError::unanswered`].
+    fn put_if(
+        &self,
+        key: &str,
+        old: Option<Self::Version>,
+        change: Change,
+    ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
     /// Returns a page of keys, and the cursor of the next page. Without a cursor, a search for expired keys may begin anywhere.
+    #[allow(clippy::type_complexity)]
     fn keys(
         &self,
-        wanted: Wanted,
+        search: Search,
         from: Option<Self::Cursor>,
-    ) -> impl Future<Output = Reply<Page<Self::Cursor>>> + Send;
+    ) -> impl Future<Output = Result<(Vec<String>, Option<Self::Cursor>), StoreError>> + Send;
 
-    fn diagnose(&self) -> impl Future<Output = Vec<Finding>> + Send;
+    /// Checks that the backend can be reached. It must succeed before [`migrate`](Self::migrate) has run. By default, this does nothing.
+    fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+        ready(Ok(()))
+    }
 
-    /// Says where a key's record is, so that an operator can find it.
-    fn locate(&self, key: &str) -> String;
+    /// Checks that the backend takes writes, to find the end of an outage. By default, this reads a key.
+    fn ping(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+        async { self.get("ping").await.map(drop) }
+    }
+
+    /// Creates what the backend needs, such as a table. It may be called again. By default, this does nothing.
+    fn migrate(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Checks the backend's settings. By default, there are no findings.
+    fn diagnose(&self) -> impl Future<Output = Vec<Finding>> + Send {
+        ready(Vec::new())
+    }
+
+    /// Says where a key's record is, for errors that an operator has to act on.
+    fn locate(&self, key: &str) -> String {
+        let _ = key;
+        format!("the key's record in {self:?}")
+    }
 }
 
-pub(crate) type Page<C> = (Vec<String>, Option<C>);
-
-pub(crate) struct Found<V> {
-    pub(crate) record: Option<(String, V)>,
-    /// It may be earlier than the read, but not earlier than the request.
-    pub(crate) now: u64,
+/// What a [`Backend`] has for a key.
+#[derive(Debug)]
+pub struct Found<V> {
+    /// The text and its version.
+    pub record: Option<(String, V)>,
+    /// The backend's clock. It may be earlier than the read, but not earlier than the request.
+    pub now: u64,
 }
 
-pub(crate) struct Change {
-    /// `None` deletes the record.
-    pub(crate) row: Option<Row>,
-    /// Whether a result or a fencing token has changed. Such a change has to survive a power failure, while a lease needn't.
-    pub(crate) is_durable: bool,
+/// What a [`Backend`] is to write.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Change {
+    /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
+    pub record: Option<String>,
+    /// When the last lease ends. Keep it for [`Search::Held`].
+    pub held_until: u64,
+    /// From when on the record may be deleted. Keep it for [`Search::Expired`].
+    pub expires: u64,
+    /// Whether a result or a fencing token has changed. Such a change has to survive a power failure.
+    pub is_durable: bool,
 }
 
-/// A record, and the two times by which [`Backend::keys`] searches.
-pub(crate) struct Row {
-    pub(crate) text: String,
-    pub(crate) held_until: u64,
-    pub(crate) expires: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
-    /// `held_until` is still to come.
+/// Which keys [`Backend::keys`] returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Search {
+    /// [`Change::held_until`] is still to come.
     Held,
-    /// `expires` has passed.
+    /// [`Change::expires`] has passed.
     Expired,
 }
 

@@ -77,10 +77,6 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     // Those who share a lock may come and go without end, so the caller might never find it free.
     let reserves = matches!(&answer, Acquired::Refused(refusal) if is_shared(refusal));
     for (record, lock) in records.iter_mut().zip(locks) {
-        if locks.len() > 1 {
-            // Records are written one by one, so an earlier try may have got this far.
-            record.holders.retain(|holder| holder.token != lock.token);
-        }
         match lock.next_try.filter(|_| reserves) {
             Some(pause) => keep(&mut record.queue, Role::Reserves, lock, pause.min(LONGEST_RESERVATION) + DELAY, now),
             None if reserves => record.queue.retain(|waiting| waiting.token != lock.token),
@@ -106,7 +102,9 @@ fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
 fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
     let token =
         records.iter().map(|record| record.last_token.saturating_add(FencingToken::STEP)).max()?.max(now.unix_micros);
-    records.iter_mut().for_each(|record| record.last_token = token);
+    for record in records {
+        record.last_token = token;
+    }
     FencingToken::new(token)
 }
 
@@ -131,13 +129,24 @@ impl Record {
             self.remove(lock);
             return done;
         }
-        let fresh = now.time.saturating_add(waiter_timeout(lock)).saturating_sub(slack);
-        if !self.queue.iter().any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh) {
-            keep(&mut self.queue, Role::Waits, lock, waiter_timeout(lock), now);
-        }
+        self.keep_waiting(lock, waiter_timeout(lock), slack, now);
         match self.refusal(lock, now) {
             Some(refusal) => Acquired::Refused(refusal),
             None => grant(std::slice::from_mut(self), &[*lock], now),
+        }
+    }
+
+    /// Keeps a waiter's position for `time`, and returns who is still in its way. Returns `None` if the waiter has to ask.
+    pub(crate) fn heartbeat(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) -> Option<Refusal> {
+        self.queue.iter().find(|waiting| waiting.token == lock.token)?;
+        self.keep_waiting(lock, time, slack, now);
+        self.refusal(lock, now).filter(|_| !(lock.idempotent && self.result.is_some()))
+    }
+
+    fn keep_waiting(&mut self, lock: &Lock<'_>, time: Duration, slack: Duration, now: Now) {
+        let fresh = now.time.saturating_add(time).saturating_sub(slack);
+        if !self.queue.iter().any(|one| one.token == lock.token && one.role == Role::Waits && one.until > fresh) {
+            keep(&mut self.queue, Role::Waits, lock, time, now);
         }
     }
 

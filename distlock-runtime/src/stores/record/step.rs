@@ -5,13 +5,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::backend::{Backend, Change, Found, Reply, Row, damaged};
+use super::backend::{Backend, Change, Found, Reply, damaged};
 use super::format;
 use super::rules::{Now, Record};
 use crate::clock::Time;
@@ -28,23 +27,27 @@ const DOUBT: Duration = Duration::from_secs(60);
 /// The longest pause after a conflict, in milliseconds.
 const LONGEST_PAUSE: u64 = 20;
 
+/// The token of a step that deletes an expired record. Other steps that change nothing write nothing.
+pub(super) const SWEEPER: &str = "sweeper";
+
 pub(super) struct Steps<B> {
     pub(super) backend: B,
     pub(super) waiters: Waiters,
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    doubt_until: AtomicU64,
+    /// The tokens with a write that may still arrive, and until when.
+    doubts: Mutex<HashMap<String, Time>>,
 }
 
 impl<B: Backend> Steps<B> {
     pub(super) fn new(backend: B) -> Steps<B> {
         let waiters = Waiters::default();
         waiters.wakeups.never_come();
-        Steps { backend, waiters, turns: Mutex::default(), doubt_until: 0.into() }
+        Steps { backend, waiters, turns: Mutex::default(), doubts: Mutex::default() }
     }
 
-    /// Whether an earlier write may still arrive.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        Time::now().as_nanos() < self.doubt_until.load(Ordering::Relaxed)
+    /// Whether an earlier write for this token may still arrive.
+    pub(super) fn is_in_doubt(&self, token: &str) -> bool {
+        self.doubts.lock().get(token).is_some_and(|until| Time::now() < *until)
     }
 
     /// `rule` gets the record of each lock. If the caller `is_gone` when the step's turn comes, nothing is done.
@@ -100,13 +103,13 @@ impl<B: Backend> Steps<B> {
         let before = locks.iter().zip(&found).enumerate().map(read).collect::<Reply<Vec<_>>>()?;
         let mut after = before.clone();
         let answer = rule(&mut after, now);
-        let mut keys: Vec<_> = locks.iter().map(|lock| lock.key).zip(found).zip(before.iter().zip(&after)).collect();
-        keys.sort_unstable_by_key(|((key, _), _)| *key);
-        for ((key, Found { record, .. }), (before, after)) in keys {
-            let has_expired = record.is_some() && expires(after) <= now.unix_micros;
-            if before != after || has_expired {
-                if !self.write(key, record.map(|(_, version)| version), change(before, after, now)).await? {
-                    return Ok(Attempt::Conflict(key));
+        let mut keys: Vec<_> = locks.iter().zip(found).zip(before.iter().zip(&after)).collect();
+        keys.sort_unstable_by_key(|((lock, _), _)| lock.key);
+        for ((lock, Found { record, .. }), (before, after)) in keys {
+            let is_swept = lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
+            if before != after || is_swept {
+                if !self.write(lock, record.map(|(_, version)| version), change(before, after, now)).await? {
+                    return Ok(Attempt::Conflict(lock.key));
                 }
                 *has_written = true;
             }
@@ -122,10 +125,10 @@ impl<B: Backend> Steps<B> {
         Ok(record)
     }
 
-    async fn write(&self, key: &str, old: Option<B::Version>, change: Change) -> Reply<bool> {
+    async fn write(&self, lock: &Lock<'_>, old: Option<B::Version>, change: Change) -> Reply<bool> {
         // At the timeout, this future is dropped.
-        let mut doubt = Doubt(Some(&self.doubt_until));
-        let written = self.backend.put_if(key, old, change).await;
+        let mut doubt = Doubt(Some(&self.doubts), lock.token);
+        let written = self.backend.put_if(lock.key, old, change).await;
         doubt.0.take_if(|_| !written.as_ref().is_err_and(StoreError::is_unanswered));
         written
     }
@@ -139,9 +142,11 @@ enum Attempt<'a, T> {
 
 fn change(before: &Record, after: &Record, now: Now) -> Change {
     let held_until = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
-    let row = Some(expires(after)).filter(|expires| *expires > now.unix_micros);
+    let expires = expires(after);
     Change {
-        row: row.map(|expires| Row { text: format::write(after), held_until, expires }),
+        record: (expires > now.unix_micros).then(|| format::write(after)),
+        held_until,
+        expires,
         is_durable: before.result != after.result || before.last_token != after.last_token,
     }
 }
@@ -151,12 +156,16 @@ fn expires(record: &Record) -> u64 {
 }
 
 /// Notes a write in doubt when it is dropped.
-struct Doubt<'a>(Option<&'a AtomicU64>);
+struct Doubt<'a>(Option<&'a Mutex<HashMap<String, Time>>>, &'a str);
 
 impl Drop for Doubt<'_> {
     fn drop(&mut self) {
-        if let Some(until) = self.0 {
-            until.store(Time::now().saturating_add(DOUBT).as_nanos(), Ordering::Relaxed);
+        if let Some(mut doubts) = self.0.map(Mutex::lock) {
+            let now = Time::now();
+            if doubts.len() == doubts.capacity() {
+                doubts.retain(|_, until| *until > now);
+            }
+            doubts.insert(self.1.to_owned(), now.saturating_add(DOUBT));
         }
     }
 }

@@ -4,19 +4,20 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use futures_util::{StreamExt, stream};
+use futures_util::future::{join, join_all};
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
-use super::backend::{Backend, Page, Reply, Wanted};
+use super::backend::{Backend, Page, Reply, Search};
 use super::rules::{self, Now, Record};
-use super::step::Steps;
+use super::step::{SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock, Pages, Released, Renewed,
     Shard, Store, StoreError, Unsupported, paged,
 };
+use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
 use crate::stores::wait::waiters;
 use crate::task::IoThread;
@@ -24,20 +25,29 @@ use crate::{FencingToken, LockError};
 
 const MAX_IN_FLIGHT: usize = 64;
 
-/// The pause between two pages of a search for expired records.
+/// How many records a sweep or a list has in flight.
+const IN_BACKGROUND: usize = MAX_IN_FLIGHT / 4;
+
+/// The pause between two pages of a search for expired records, unless a page has many.
 const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 
 /// The timeout of requests that have no caller with one of its own.
 const LONG: Duration = Duration::from_secs(30);
 
-pub(crate) struct RecordStore<B> {
+/// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the background.
+pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
     thread: IoThread,
 }
 
 impl<B: Backend> RecordStore<B> {
-    pub(crate) fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
+    /// Makes a store. `connect_timeout` limits [`Backend::connect`]. Nothing is sent yet.
+    ///
+    /// # Errors
+    ///
+    /// If its thread can't be started.
+    pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
         let thread = IoThread::start("distlock-records").map_err(|error| LockError::no_thread("the store", &error))?;
         Ok(RecordStore { steps: Arc::new(Steps::new(backend)), connect_timeout, thread })
     }
@@ -74,7 +84,7 @@ impl<B: Backend> RecordStore<B> {
     async fn step_of_one<T: Send + 'static>(
         &self,
         lock: Lock<'_>,
-        rule: fn(&mut Record, &Lock<'_>, Now) -> T,
+        rule: impl Fn(&mut Record, &Lock<'_>, Now) -> T + Send + Sync + 'static,
     ) -> Reply<T> {
         let first = move |records: &mut [Record], locks: &[Lock<'_>], now| {
             Some(rule(records.first_mut()?, locks.first()?, now))
@@ -94,17 +104,24 @@ impl<B: Backend> RecordStore<B> {
         Box::pin(stream::iter(locks.iter().enumerate()).for_each_concurrent(MAX_IN_FLIGHT, answered))
     }
 
-    async fn keys(&self, wanted: Wanted, from: Option<B::Cursor>, time: Duration) -> Reply<Page<B::Cursor>> {
-        self.on_thread(time, |steps| async move { steps.backend.keys(wanted, from).await }).await
+    async fn keys(&self, search: Search, from: Option<B::Cursor>, time: Duration) -> Reply<Page<B::Cursor>> {
+        self.on_thread(time, |steps| async move { steps.backend.keys(search, from).await }).await
     }
 
-    /// Any step deletes a record that has expired.
     async fn sweep(&self, from: Option<B::Cursor>) -> Reply<Option<B::Cursor>> {
-        let (keys, next) = self.keys(Wanted::Expired, from, LONG).await?;
-        for key in keys {
-            if let Err(error) = self.step_of_one(Lock::new(&key, "", Duration::ZERO), |_, _, _| ()).await {
-                debug!(target: "distlock", %error, "an expired record was not deleted");
+        let (keys, next) = self.keys(Search::Expired, from, LONG).await?;
+        let mut deleted = 0;
+        for keys in keys.chunks(IN_BACKGROUND) {
+            let delete = |key| self.step_of_one(Lock::new(key, SWEEPER, Duration::ZERO), |_, _, _| ());
+            for outcome in join_all(keys.iter().map(|key| delete(key))).await {
+                match outcome {
+                    Ok(()) => deleted += 1,
+                    Err(error) => debug!(target: "distlock", %error, "an expired record was not deleted"),
+                }
             }
+        }
+        if deleted < IN_BACKGROUND {
+            sleep(SWEEP_PAUSE).await;
         }
         Ok(next)
     }
@@ -122,7 +139,11 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn connect(&self) -> Boxed<'_, Reply<()>> {
-        Box::pin(self.on_thread(self.connect_timeout, |steps| async move { steps.backend.connect(false).await }))
+        Box::pin(self.on_thread(self.connect_timeout, |steps| async move { steps.backend.connect().await }))
+    }
+
+    fn migrate(&self) -> Boxed<'_, Reply<()>> {
+        Box::pin(self.on_thread(LONG, |steps| async move { steps.backend.migrate().await }))
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
@@ -130,11 +151,20 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<()>> {
-        Box::pin(self.on_thread(lock.timeout, |steps| async move { steps.backend.connect(true).await }))
+        Box::pin(self.on_thread(lock.timeout, |steps| async move { steps.backend.ping().await }))
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Reply<Acquired>> {
-        Box::pin(self.step(locks, rules::acquire))
+        Box::pin(self.step(locks, |records, locks, now| {
+            let answer = rules::acquire(records, locks, now);
+            if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
+                // Records are written one by one, so an earlier try may have taken some.
+                for (record, lock) in records.iter_mut().zip(locks) {
+                    record.holders.retain(|holder| holder.token != lock.token);
+                }
+            }
+            answer
+        }))
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Reply<Acquired>>> {
@@ -158,7 +188,7 @@ impl<B: Backend> Store for RecordStore<B> {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Self::for_each(locks, answer, move |lock| async move {
             let held = self.step_of_one(lock, Record::release).await?;
-            Ok(Released { held, settled: held || !self.steps.is_in_doubt() })
+            Ok(Released { held, settled: !self.steps.is_in_doubt(lock.token) })
         })
     }
 
@@ -180,14 +210,18 @@ impl<B: Backend> Store for RecordStore<B> {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         paged(None, move |from| async move {
-            let (mut keys, next) = self.keys(Wanted::Held, from, timeout).await?;
+            let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
             keys.retain(|key| key.starts_with(prefix));
             let mut page = Vec::new();
-            for keys in keys.chunks(MAX_IN_FLIGHT / 4) {
+            for keys in keys.chunks(IN_BACKGROUND) {
                 let status = |key| self.status(Lock { timeout, ..Lock::new(key, "", Duration::ZERO) });
-                page.extend(
-                    try_join_all(keys.iter().map(|key| status(key))).await?.into_iter().filter(LockStatus::is_held),
-                );
+                for status in join_all(keys.iter().map(|key| status(key))).await {
+                    match status {
+                        Ok(status) => page.extend(Some(status).filter(LockStatus::is_held)),
+                        Err(error) if error.is_transient() => return Err(error),
+                        Err(error) => warn!(target: "distlock", %error, "a lock is missing from the list"),
+                    }
+                }
             }
             Ok((page, next.map(Some)))
         })
@@ -205,15 +239,39 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
-        Box::pin(async {
+        let sweeps = async {
             let mut from = None;
             loop {
-                from = self.sweep(from).await.unwrap_or_else(|error| {
-                    debug!(target: "distlock", %error, "expired records were not searched for");
-                    None
-                });
-                sleep(SWEEP_PAUSE).await;
+                match self.sweep(from.take()).await {
+                    Ok(next) => from = next,
+                    Err(error) => {
+                        debug!(target: "distlock", %error, "expired records were not searched for");
+                        sleep(SWEEP_PAUSE).await;
+                    }
+                }
             }
-        })
+        };
+        Box::pin(join(sweeps, self.steps.waiters.send_heartbeats(self)).map(drop))
+    }
+}
+
+impl<B: Backend> SendHeartbeats for RecordStore<B> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Reply<Refusals> {
+        let mut refusals = Vec::new();
+        for locks in locks.chunks(MAX_IN_FLIGHT) {
+            let mut steps = Vec::new();
+            for lock in locks {
+                let time = waiter_timeout(lock);
+                // A key that is stuck must not cost the others their positions.
+                let lock = Lock { timeout: time / 4, ..*lock };
+                steps.push(
+                    self.step_of_one(lock, move |record, lock, now| {
+                        record.heartbeat(lock, time + extra, time / 4, now)
+                    }),
+                );
+            }
+            refusals.extend(join_all(steps).await.into_iter().map(Result::unwrap_or_default));
+        }
+        Ok(refusals)
     }
 }

@@ -65,7 +65,6 @@ impl Wakeups {
     }
 
     /// The server can't notify anybody.
-    #[cfg(any(feature = "postgres", all(unix, feature = "file")))]
     pub(crate) fn never_come(&self) {
         self.never_come.store(true, Ordering::Relaxed);
     }

@@ -1,0 +1,52 @@
+//! What the errors of a server say about a request: was it carried out, and may it succeed later?
+
+use mysql_async::{DriverError, Error, IoError, ServerError};
+
+use crate::store::{Cause, StoreError};
+use crate::stores::net::certificates::hint;
+use crate::stores::net::tls::is_about_certificates;
+
+pub(super) fn explain(error: Error, server: &str) -> StoreError {
+    let text = format!("the connection to {server} failed ({error})");
+    match &error {
+        Error::Server(answer) => answered(answer, server),
+        Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => StoreError::interrupted(text),
+        Error::Driver(DriverError::ConnectionClosed) => StoreError::interrupted(text),
+        Error::Driver(DriverError::NoClientSslFlagFromServer) => {
+            StoreError::permanent(format!("{server} has no TLS, and the URL or a certificate asks for it"))
+        }
+        Error::Io(_) | Error::Driver(DriverError::UnknownAuthPlugin { .. } | DriverError::CleartextPluginDisabled) => {
+            StoreError::permanent(format!("{text}{}", hint(&text)))
+        }
+        _ => StoreError::unanswered(text),
+    }
+    .with_source(error)
+}
+
+pub(super) fn read_only(server: &str) -> StoreError {
+    StoreError::transient(format!("{server} is read-only, as a replica is; connect to the primary"))
+}
+
+fn answered(ServerError { code, message, state }: &ServerError, server: &str) -> StoreError {
+    let text = format!("{server} answered: {message} ({code})");
+    match code {
+        1146 => StoreError::permanent(format!(
+            "{server} has no table of distlock: call `LockManager::migrate` once, or run `distlock migrate` ({message})"
+        )),
+        1142 | 1143 => StoreError::permanent(format!(
+            "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and CREATE for `migrate`"
+        )),
+        1205 | 1213 => StoreError::transient(format!("{text}; another session has locked the table of distlock"))
+            .because(Cause::LockTimeout),
+        1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
+        1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
+        // Too many connections, a Galera node that isn't ready, and a full disk.
+        1040 | 1203 | 1226 | 1047 | 1114 => StoreError::transient(text),
+        // A host, an account or a password that is refused, a server that needs TLS, and `binlog_format = STATEMENT`.
+        1130 | 1820 | 1862 | 3118 | 4151 | 3159 | 1665 => StoreError::permanent(text),
+        // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
+        _ if ["22", "23", "28", "42", "45"].iter().any(|class| state.starts_with(class)) => StoreError::permanent(text),
+        // The server ends our connection, or the commit has failed halfway.
+        _ => StoreError::interrupted(text),
+    }
+}

@@ -1,0 +1,162 @@
+//! A queue of requests of one kind. All that queue while a batch is under way form the next batch, which takes one round trip and one commit.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{Either, join, select};
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Row, Value};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::errors::explain;
+use super::pool::Pool;
+use crate::store::StoreError;
+use crate::stores::record::backend::Reply;
+
+/// After this time, the next batch takes another connection. So a dead connection or a slow link delays it no longer.
+const STALL: Duration = Duration::from_millis(100);
+
+/// The most batches of one lane that are under way.
+const MOST_STALLED: usize = 3;
+
+/// The outcome of one statement.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The cells are in the text protocol, and NULL is empty.
+    pub(super) rows: Vec<Vec<Vec<u8>>>,
+    pub(super) affected: u64,
+}
+
+pub(super) struct Request {
+    /// As a literal. A batch is sorted by it, so two batches can't deadlock.
+    pub(super) name: String,
+    pub(super) statement: String,
+    reply: oneshot::Sender<Reply<Answer>>,
+}
+
+pub(super) struct Answer {
+    /// Of all statements in the batch.
+    pub(super) outcomes: Arc<[Outcome]>,
+    /// How many requests of the batch came after this one.
+    pub(super) before_last: usize,
+}
+
+pub(super) struct Kind {
+    pub(super) most_requests: usize,
+    /// Whether a batch may be sent twice.
+    pub(super) is_repeatable: bool,
+    /// Makes the SQL of a batch, with the prefix as a literal.
+    pub(super) compose: fn(&str, &[Request]) -> String,
+}
+
+pub(super) struct Lane {
+    shared: Arc<Shared>,
+    queue: OnceLock<mpsc::UnboundedSender<Request>>,
+}
+
+struct Shared {
+    pool: Arc<Pool>,
+    prefix: String,
+    kind: Kind,
+}
+
+impl Lane {
+    pub(super) fn new(pool: &Arc<Pool>, prefix: &str, kind: Kind) -> Lane {
+        Lane {
+            shared: Arc::new(Shared { pool: pool.clone(), prefix: prefix.to_owned(), kind }),
+            queue: OnceLock::new(),
+        }
+    }
+
+    /// A request that is dropped in the queue is never sent.
+    pub(super) async fn ask(&self, name: String, statement: String) -> Reply<Answer> {
+        let queue = self.queue.get_or_init(|| {
+            let (sender, requests) = mpsc::unbounded_channel();
+            tokio::spawn(self.shared.clone().serve(requests));
+            sender
+        });
+        let (reply, answer) = oneshot::channel();
+        let _ = queue.send(Request { name, statement, reply });
+        answer.await.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
+    }
+}
+
+impl Shared {
+    async fn serve(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Request>) {
+        let slots = Arc::new(Semaphore::new(MOST_STALLED));
+        while let Ok(slot) = slots.clone().acquire_owned().await {
+            let (shared, mut batch) = (self.clone(), Vec::new());
+            if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
+                return;
+            }
+            batch.sort_by(|one, other| one.name.cmp(&other.name));
+            let task = tokio::spawn(async move {
+                let outcomes = shared.send(&mut batch).await;
+                for (before_last, request) in batch.into_iter().rev().enumerate() {
+                    let _ = request.reply.send(outcomes.clone().map(|outcomes| Answer { outcomes, before_last }));
+                }
+                drop(slot);
+            });
+            let _ = timeout(STALL, task).await;
+        }
+    }
+
+    async fn send(&self, batch: &mut Vec<Request>) -> Reply<Arc<[Outcome]>> {
+        let is_wanted = |batch: &mut Vec<Request>| {
+            batch.retain(|request| !request.reply.is_closed());
+            if batch.is_empty() { Err(StoreError::transient("the callers are gone")) } else { Ok(()) }
+        };
+        loop {
+            is_wanted(batch)?;
+            let idle = self.pool.take();
+            let may_repeat = idle.is_some() && self.kind.is_repeatable;
+            // This goes on without its callers, or a slow server would never be connected to.
+            let mut connection = match idle {
+                Some(idle) => idle,
+                None => self.pool.connect().await?,
+            };
+            if let Err(gone) = is_wanted(batch) {
+                self.pool.give_back(connection);
+                return Err(gone);
+            }
+            let sql = (self.kind.compose)(&self.prefix, batch);
+            let all_gone = async {
+                for request in &mut *batch {
+                    request.reply.closed().await;
+                }
+            };
+            let given_up = join(all_gone, sleep(self.pool.address.target.connect_timeout));
+            let answer = match select(pin!(query(&mut connection.client, sql)), pin!(given_up)).await {
+                Either::Left((answer, _)) => answer.map_err(|error| explain(error, &connection.server)),
+                Either::Right(_) => Err(StoreError::unanswered(format!("{} did not answer", connection.server))),
+            };
+            // After an error, the end of the connection rolls the batch back.
+            let Err(error) = &answer else {
+                self.pool.give_back(connection);
+                return answer;
+            };
+            if error.is_unanswered() {
+                self.pool.clear();
+            }
+            if !(may_repeat && error.is_interrupted()) {
+                return answer;
+            }
+        }
+    }
+}
+
+async fn query(client: &mut Conn, sql: String) -> mysql_async::Result<Arc<[Outcome]>> {
+    let text = |cell| if let Value::Bytes(bytes) = cell { bytes } else { Vec::new() };
+    let (mut answers, mut outcomes) = (client.query_iter(sql).await?, Vec::new());
+    // `is_empty` would skip a last outcome without rows.
+    while answers.columns().is_some() {
+        let affected = answers.affected_rows();
+        let rows = answers.map(|row: Row| row.unwrap().into_iter().map(text).collect()).await?;
+        outcomes.push(Outcome { rows, affected });
+    }
+    // This returns the error of any statement but the first.
+    answers.drop_result().await?;
+    Ok(outcomes.into())
+}

@@ -1,0 +1,9 @@
+CREATE TABLE IF NOT EXISTS distlock_records (
+    prefix VARBINARY(64) NOT NULL,
+    name VARBINARY(1024) NOT NULL,
+    stamp BIGINT UNSIGNED NOT NULL,
+    held_until BIGINT UNSIGNED NOT NULL,
+    expires BIGINT UNSIGNED NOT NULL,
+    record LONGBLOB NOT NULL,
+    PRIMARY KEY (prefix, name)
+) ENGINE = InnoDB ROW_FORMAT = DYNAMIC COMMENT = 'distlock table 1';

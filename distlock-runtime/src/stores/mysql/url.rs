@@ -1,0 +1,136 @@
+//! Reads the URLs of sqlx, `mysql_async`, Diesel and Connector/J.
+
+use std::collections::HashMap;
+
+use crate::LockError;
+use crate::error::invalid;
+use crate::stores::config::StoreConfig;
+use crate::stores::net::certificates::Pem;
+use crate::stores::net::target::{Parsed, Target};
+use crate::stores::net::tls::{Tls, Trust};
+use crate::stores::net::url::{Host, Url, decoded};
+
+/// The names are in lower case, and without `-` and `_`.
+const USED: &str =
+    "user password socket unixsocket sslmode ssl usessl requiressl verifyca verifyidentity sslca sslcert sslkey";
+
+/// These tune the application's own connections.
+const IGNORED: &str = "charset collation characterencoding useunicode timezone servertimezone connectiontimezone parsetime loc \
+    statementcachecapacity stmtcachesize poolmin poolmax connectionlimit pooltimeout connttl absconnttl inactiveconnectionttl \
+    prefersocket tcpnodelay tcpkeepalive compression clientfoundrows maxallowedpacket waittimeout autoreconnect allowpublickeyretrieval";
+
+pub(super) struct Address {
+    pub(super) target: Target,
+    pub(super) socket: Option<String>,
+    pub(super) database: String,
+    /// Whether a server without TLS will do.
+    pub(super) is_tls_optional: bool,
+}
+
+pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
+    let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
+    let is_known = |name: &&str| USED.split(' ').chain(IGNORED.split(' ')).any(|known| known == plain(name));
+    let known: Vec<_> =
+        Url::split(config.url()).parameters().map(|parameter| parameter.name).filter(is_known).collect();
+    let mut url = Parsed::new(config.url(), &known)?;
+    let parameters: HashMap<_, _> = url.parameters.drain().map(|(name, value)| (plain(&name), value)).collect();
+    let (user, password) = url.login.take().unzip();
+    let password = parameters.get("password").cloned().or(password).unwrap_or_default();
+    url.login = parameters.get("user").cloned().or(user).map(|user| (user, password));
+    let socket = parameters.get("socket").or(parameters.get("unixsocket")).cloned();
+    let (hosts, database) = url.location.split_once('/').unwrap_or((&url.location, ""));
+    let hosts = Host::list(if hosts.is_empty() && socket.is_some() { "localhost" } else { hosts }, 3306)?;
+    let database = decoded(database.trim_end_matches('/'))?;
+    if database.is_empty() {
+        return Err(invalid("url", "it names no database; write `mysql://user:password@host/database`"));
+    }
+    let (tls, is_tls_optional) = tls(&parameters, config)?;
+    Ok(Address { target: Target::with_tls("MySQL", hosts, tls, &url, config), socket, database, is_tls_optional })
+}
+
+/// As for `mysql`, TLS is preferred by default, and an authority in the URL is checked.
+fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Option<Tls>, bool), LockError> {
+    let mut certificates = config.certificates.clone();
+    if let Some(path) = parameters.get("sslca") {
+        certificates.roots = Some(Pem::file("url", "ssl-ca", path));
+    }
+    match (parameters.get("sslcert"), parameters.get("sslkey")) {
+        (Some(certificate), Some(key)) => {
+            certificates.client = Some((Pem::file("url", "ssl-cert", certificate), Pem::file("url", "ssl-key", key)));
+        }
+        (None, None) => {}
+        _ => return Err(invalid("url", "`ssl-cert` and `ssl-key` belong together, and one of them is missing")),
+    }
+    let flag = |name: &str| match parameters.get(name).map(|value| value.to_ascii_lowercase()).as_deref() {
+        None => Ok(None),
+        Some("true" | "1") => Ok(Some(true)),
+        Some("false" | "0") => Ok(Some(false)),
+        Some(_) => Err(invalid("url", "its parameters for TLS other than `ssl-mode` must be `true` or `false`")),
+    };
+    let default = match (flag("requiressl")?, flag("ssl")?.or(flag("usessl")?)) {
+        (Some(true), _) if flag("verifyca")? == Some(false) => "required",
+        (Some(true), _) if flag("verifyidentity")? == Some(false) => "verify_ca",
+        (Some(true), _) => "verify_identity",
+        (_, Some(true)) => "required",
+        (_, Some(false)) => "disabled",
+        _ => "preferred",
+    };
+    let mode = parameters.get("sslmode").map_or(default, String::as_str).to_ascii_lowercase().replace('-', "_");
+    let trust = match mode.as_str() {
+        "disabled" | "disable" => return certificates.none_for("the URL turns TLS off").map(|()| (None, true)),
+        "preferred" | "required" | "verify_ca" if certificates.roots.is_some() => Trust::Authority,
+        "preferred" | "required" => Trust::Anybody,
+        // A public authority signs for anybody, so its signature proves nothing without the name.
+        "verify_ca" | "verify_identity" | "verify_full" => Trust::AuthorityAndName,
+        _ => {
+            let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
+            return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));
+        }
+    };
+    Ok((Some(Tls::new(trust, &certificates, &[])?), mode == "preferred" && certificates.option().is_none()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stores::net::url::random_password;
+
+    fn summary(url: &str) -> String {
+        match StoreConfig::of(url).and_then(|config| read(&config)) {
+            Ok(Address { target, database, is_tls_optional, .. }) => {
+                format!("{target} {database} {:?} {is_tls_optional}", target.tls.as_ref().map(|tls| tls.trust))
+            }
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn urls_are_read_as_people_paste_them() {
+        for (url, expected) in [
+            ("mysql://u:p@a/shop", "a:3306 shop Some(Anybody) true"),
+            ("mariadb://a:1,b/my%20shop/?charset=utf8mb4&pool_max=9", "a:1,b:3306 my shop Some(Anybody) true"),
+            ("mysql://a/shop?ssl-mode=REQUIRED", "Some(Anybody) false"),
+            ("mysql://a/shop?sslMode=VERIFY_CA", "Some(AuthorityAndName) false"),
+            ("mysql://a/shop?require_ssl=true", "Some(AuthorityAndName) false"),
+            ("mysql://a/shop?useSSL=false&serverTimezone=UTC", "None true"),
+            ("mysql://u@/shop?socket=/run/mysqld.sock", "localhost:3306 shop"),
+            ("mysql://a", "names no database"),
+            ("mysql://a/shop?sslmod=required", "`sslmod` is not supported"),
+            ("mysql://a/shop?ssl-mode=yes", "`VERIFY_CA`"),
+            ("mysql://a/shop?ssl=yes", "`true` or `false`"),
+            ("mysql://a/shop?ssl-mode=disabled&ssl-ca=Cargo.toml", "turns TLS off"),
+            ("mysql://a/shop?ssl-ca=/missing", "`/missing` can't be read"),
+        ] {
+            assert!(summary(url).contains(expected), "{url}: {}", summary(url));
+        }
+    }
+
+    #[test]
+    fn no_part_of_a_password_is_shown() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..2_000 {
+            let url = format!("mysql://me:{}@host/shop", random_password(&mut random));
+            assert!(!summary(&url).contains("zq"), "{url}: {}", summary(&url));
+        }
+    }
+}
