@@ -1,5 +1,6 @@
 //! Forwards the connections of a proxy, and applies its faults to them.
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -172,9 +173,16 @@ impl Link {
         W: AsyncWrite + Unpin,
     {
         let mut buffer = vec![0; 16 * 1024];
+        // What has arrived during a delay. An answer in two packets must not take twice as long.
+        let mut early = VecDeque::<(Instant, Vec<u8>)>::new();
         loop {
-            let length = from.read(&mut buffer).await?;
-            let data = &buffer[..length];
+            let (arrived, data) = if let Some(early) = early.pop_front() {
+                early
+            } else {
+                let length = from.read(&mut buffer).await?;
+                (Instant::now(), buffer[..length].to_vec())
+            };
+            let (data, length) = (&data[..], data.len());
             if data.is_empty() {
                 return Ok(End::Closed);
             }
@@ -191,7 +199,14 @@ impl Link {
             }
             if !delay.is_zero() {
                 // The delay is the fault that the test asked for.
-                tokio::time::sleep(delay).await;
+                let end = tokio::time::Instant::now() + delay.saturating_sub(arrived.elapsed());
+                while early.len() < 16
+                    && !self.state.borrow().flow(way).delay.is_zero()
+                    && let Ok(Ok(length @ 1..)) = tokio::time::timeout_at(end, from.read(&mut buffer)).await
+                {
+                    early.push_back((Instant::now(), buffer[..length].to_vec()));
+                }
+                tokio::time::sleep_until(end).await;
             }
             if self.is_reset_before_it_passes(way, resets).await {
                 return Ok(End::Reset);
