@@ -105,7 +105,7 @@ pub(crate) async fn migrate(locks: &LockManager, output: Output) -> Outcome {
     let schema = locks.store().schema();
     let text = || match &schema {
         Some(schema) => format!("the tables in the schema `{}` are up to date\n", printable(schema)),
-        None => "this store needs no migration\n".to_owned(),
+        None => "the store is up to date\n".to_owned(),
     };
     output.print(|| json!({ "schema": schema.as_deref() }), text).map(|()| 0)
 }

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         return run::supervisor::main();
     }
     let arguments = Arguments::read();
-    log(arguments.verbose, matches!(arguments.command, Command::Migrate));
+    log(arguments.verbose, matches!(arguments.command, Command::Migrate | Command::List { watch: false, .. }));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
         let outcome = runtime.block_on(execute(arguments));

@@ -103,7 +103,12 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
     }
     // The error doesn't quote the URL, because it may have a password.
     let known: Vec<_> = schemes.keys().map(|scheme| format!("`{scheme}://`")).collect();
-    Err(invalid("url", format!("it must begin with one of {}", known.join(", "))))
+    let fix = match url.split_once(':') {
+        Some(("jdbc", _)) => "remove `jdbc:`: ",
+        _ if url.starts_with('/') => "write `file://` before a folder: ",
+        _ => "",
+    };
+    Err(invalid("url", format!("{fix}it must begin with one of {}", known.join(", "))))
 }
 
 fn open_memory(config: &StoreConfig) -> Opened {

@@ -7,7 +7,7 @@ use crate::stores::net::certificates::hint;
 use crate::stores::net::tls::is_about_certificates;
 
 pub(super) fn explain(error: Error, server: &str) -> StoreError {
-    let text = format!("the connection to {server} failed ({error})");
+    let text = format!("the connection to {server} failed ({})", error.to_string().replace("Input/output error: ", ""));
     match &error {
         Error::Server(answer) => answered(answer, server),
         Error::Io(IoError::Io(cause)) if !is_about_certificates(cause) => StoreError::interrupted(text),
@@ -31,19 +31,23 @@ fn answered(ServerError { code, message, state }: &ServerError, server: &str) ->
     let text = format!("{server} answered: {message} ({code})");
     match code {
         1146 => StoreError::permanent(format!(
-            "{server} has no table of distlock: call `LockManager::migrate` once, or run `distlock migrate` ({message})"
+            "{server} has no table of distlock: call `LockManager::migrate` once ({message})"
         )),
+        1054 => StoreError::permanent(format!("{text}; somebody has changed the columns of `distlock_records`")),
         1142 | 1143 => StoreError::permanent(format!(
             "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and CREATE for `migrate`"
         )),
-        1205 | 1213 => StoreError::transient(format!("{text}; another session has locked the table of distlock"))
-            .because(Cause::LockTimeout),
+        1205 => StoreError::transient(format!(
+            "{text}; another session, such as a backup, has locked the table of distlock"
+        )),
+        // A deadlock, whose transaction is rolled back.
+        1213 => StoreError::transient(text).because(Cause::LockTimeout),
         1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
         1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
         // Too many connections, a Galera node that isn't ready, and a full disk.
         1040 | 1203 | 1226 | 1047 | 1114 => StoreError::transient(text),
         // A host, an account or a password that is refused, a server that needs TLS, and `binlog_format = STATEMENT`.
-        1130 | 1820 | 1862 | 3118 | 4151 | 3159 | 1665 => StoreError::permanent(text),
+        1129 | 1130 | 1820 | 1862 | 3118 | 4151 | 3159 | 1665 => StoreError::permanent(text),
         // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
         _ if ["22", "23", "28", "42", "45"].iter().any(|class| state.starts_with(class)) => StoreError::permanent(text),
         // The server ends our connection, or the commit has failed halfway.

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, join, select};
 use mysql_async::prelude::Queryable;
@@ -14,12 +14,13 @@ use super::errors::explain;
 use super::pool::Pool;
 use crate::store::StoreError;
 use crate::stores::record::backend::Reply;
+use crate::sync::Mutex;
 
 /// After this time, the next batch takes another connection. So a dead connection or a slow link delays it no longer.
 const STALL: Duration = Duration::from_millis(100);
 
 /// The most batches of one lane that are under way.
-const MOST_STALLED: usize = 3;
+const MOST_STALLED: u32 = 4;
 
 /// The outcome of one statement.
 #[derive(Default)]
@@ -60,12 +61,19 @@ struct Shared {
     pool: Arc<Pool>,
     prefix: String,
     kind: Kind,
+    /// Of the last batch that was answered.
+    round_trip: Mutex<Duration>,
 }
 
 impl Lane {
     pub(super) fn new(pool: &Arc<Pool>, prefix: &str, kind: Kind) -> Lane {
         Lane {
-            shared: Arc::new(Shared { pool: pool.clone(), prefix: prefix.to_owned(), kind }),
+            shared: Arc::new(Shared {
+                pool: pool.clone(),
+                prefix: prefix.to_owned(),
+                kind,
+                round_trip: Mutex::default(),
+            }),
             queue: OnceLock::new(),
         }
     }
@@ -85,7 +93,7 @@ impl Lane {
 
 impl Shared {
     async fn serve(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Request>) {
-        let slots = Arc::new(Semaphore::new(MOST_STALLED));
+        let slots = Arc::new(Semaphore::new(MOST_STALLED as usize));
         while let Ok(slot) = slots.clone().acquire_owned().await {
             let (shared, mut batch) = (self.clone(), Vec::new());
             if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
@@ -99,7 +107,9 @@ impl Shared {
                 }
                 drop(slot);
             });
-            let _ = timeout(STALL, task).await;
+            // On a slow link, the batches spread over a round trip.
+            let spacing = *self.round_trip.lock() / MOST_STALLED;
+            let _ = timeout(STALL.max(spacing), task).await;
         }
     }
 
@@ -110,18 +120,13 @@ impl Shared {
         };
         loop {
             is_wanted(batch)?;
-            let idle = self.pool.take();
-            let may_repeat = idle.is_some() && self.kind.is_repeatable;
-            // This goes on without its callers, or a slow server would never be connected to.
-            let mut connection = match idle {
-                Some(idle) => idle,
-                None => self.pool.connect().await?,
-            };
+            let mut connection = self.pool.get().await?;
+            let may_repeat = std::mem::replace(&mut connection.was_used, true) && self.kind.is_repeatable;
             if let Err(gone) = is_wanted(batch) {
                 self.pool.give_back(connection);
                 return Err(gone);
             }
-            let sql = (self.kind.compose)(&self.prefix, batch);
+            let (sql, sent) = ((self.kind.compose)(&self.prefix, batch), Instant::now());
             let all_gone = async {
                 for request in &mut *batch {
                     request.reply.closed().await;
@@ -134,6 +139,7 @@ impl Shared {
             };
             // After an error, the end of the connection rolls the batch back.
             let Err(error) = &answer else {
+                *self.round_trip.lock() = sent.elapsed();
                 self.pool.give_back(connection);
                 return answer;
             };

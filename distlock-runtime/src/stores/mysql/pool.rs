@@ -1,11 +1,15 @@
 //! Connections: how they are made, and those that are idle.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::{Either, select};
 use mysql_async::prelude::Queryable;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, OptsBuilder, SslOpts};
+use tokio::sync::{Notify, Semaphore};
 
 use super::errors::{explain, read_only};
 use super::url::Address;
@@ -27,25 +31,65 @@ const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; S
 /// It is less than `wait_timeout`.
 const LONGEST_IDLE: Duration = Duration::from_secs(15);
 
+const MOST_CONNECTING: usize = 8;
+
 pub(super) struct Pool {
     pub(super) address: Address,
     idle: Mutex<Vec<(Connection, Instant)>>,
-    /// The last connection was made without TLS, which is optional.
-    lacks_tls: AtomicBool,
+    returned: Notify,
+    connecting: Semaphore,
+    /// The servers whose last connection was made without TLS, which is optional.
+    without_tls: Mutex<HashSet<String>>,
 }
 
 pub(super) struct Connection {
     pub(super) client: Conn,
     /// Such as `MySQL at host:3306`.
     pub(super) server: String,
+    /// Such a one may have been closed while it was idle.
+    pub(super) was_used: bool,
 }
 
 impl Pool {
     pub(super) fn new(address: Address) -> Pool {
-        Pool { address, idle: Mutex::default(), lacks_tls: false.into() }
+        Pool {
+            address,
+            idle: Mutex::default(),
+            returned: Notify::new(),
+            connecting: Semaphore::new(MOST_CONNECTING),
+            without_tls: Mutex::default(),
+        }
     }
 
-    pub(super) fn take(&self) -> Option<Connection> {
+    /// Returns an idle connection. If there is none, this makes one, and takes whichever is free first.
+    pub(super) async fn get(self: &Arc<Self>) -> Reply<Connection> {
+        let mut connecting = None;
+        loop {
+            let returned = pin!(self.returned.notified());
+            if let Some(idle) = self.take() {
+                return Ok(idle);
+            }
+            let pool = self.clone();
+            // This goes on without its caller, or a slow server would never be connected to.
+            let connect = async move {
+                let _turn = pool.connecting.acquire().await;
+                if pool.idle.lock().is_empty() {
+                    pool.give_back(pool.connect().await?);
+                }
+                Ok(())
+            };
+            if let Either::Right((connected, _)) =
+                select(returned, connecting.get_or_insert_with(|| tokio::spawn(connect))).await
+            {
+                connected.unwrap_or_else(|_| {
+                    Err(StoreError::permanent("the MySQL driver has panicked while it logged in"))
+                })?;
+                connecting = None;
+            }
+        }
+    }
+
+    fn take(&self) -> Option<Connection> {
         let mut idle = self.idle.lock();
         idle.retain(|(_, since)| since.elapsed() < LONGEST_IDLE);
         idle.pop().map(|(connection, _)| connection)
@@ -53,6 +97,7 @@ impl Pool {
 
     pub(super) fn give_back(&self, connection: Connection) {
         self.idle.lock().push((connection, Instant::now()));
+        self.returned.notify_waiters();
     }
 
     /// What has befallen one connection has mostly befallen all.
@@ -61,7 +106,7 @@ impl Pool {
     }
 
     /// Connects to the first host that takes writes.
-    pub(super) async fn connect(&self) -> Reply<Connection> {
+    async fn connect(&self) -> Reply<Connection> {
         let Address { target, socket, database, .. } = &self.address;
         let (user, password) = target.login().await?.unzip();
         let options = OptsBuilder::default()
@@ -96,25 +141,25 @@ impl Pool {
     }
 
     async fn log_in(&self, options: OptsBuilder, tls: Option<&Tls>, server: String) -> Reply<Connection> {
-        let tls = tls.filter(|_| !self.lacks_tls.load(Ordering::Relaxed));
-        // Access tokens are sent as they are, so only to a server that has proved who it is.
+        let tls = tls.filter(|_| !self.without_tls.lock().contains(&server));
+        // The plugin for access tokens sends them as they are, so it needs a server that has proved who it is.
         let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
         let encrypted = options.clone().ssl_opts(tls.map(ssl_options)).enable_cleartext_plugin(is_verified);
         let client = match Conn::new(encrypted).await {
             Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if self.address.is_tls_optional => {
-                self.lacks_tls.store(true, Ordering::Relaxed);
+                self.without_tls.lock().insert(server.clone());
                 Conn::new(options).await
             }
             client => client,
         };
         let failed = |error| explain(error, &server);
-        let mut client = client.inspect_err(|_| self.lacks_tls.store(false, Ordering::Relaxed)).map_err(failed)?;
+        let mut client = client.inspect_err(|_| _ = self.without_tls.lock().remove(&server)).map_err(failed)?;
         let answers = client.query_iter(format!("SELECT {IS_READ_ONLY}; {SESSION}")).await.map_err(failed)?;
         let is_read_only = answers.collect_and_drop::<mysql_async::Row>().await.map_err(failed)?;
         if is_read_only.first().and_then(|row| row.get_opt(0)?.ok()) != Some(false) {
             return Err(read_only(&server));
         }
-        Ok(Connection { client, server })
+        Ok(Connection { client, server, was_used: false })
     }
 }
 
@@ -133,5 +178,4 @@ fn ssl_options(tls: &Tls) -> SslOpts {
         .with_root_certs(roots)
         .with_client_identity(identity)
         .with_danger_accept_invalid_certs(tls.trust == Trust::Anybody)
-        .with_danger_skip_domain_validation(tls.trust == Trust::Authority)
 }

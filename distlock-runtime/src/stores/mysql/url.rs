@@ -11,8 +11,7 @@ use crate::stores::net::tls::{Tls, Trust};
 use crate::stores::net::url::{Host, Url, decoded};
 
 /// The names are in lower case, and without `-` and `_`.
-const USED: &str =
-    "user password socket unixsocket sslmode ssl usessl requiressl verifyca verifyidentity sslca sslcert sslkey";
+const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca verifyidentity verifyservercertificate sslca sslcert sslkey";
 
 /// These tune the application's own connections.
 const IGNORED: &str = "charset collation characterencoding useunicode timezone servertimezone connectiontimezone parsetime loc \
@@ -68,9 +67,9 @@ fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Op
         Some(_) => Err(invalid("url", "its parameters for TLS other than `ssl-mode` must be `true` or `false`")),
     };
     let default = match (flag("requiressl")?, flag("ssl")?.or(flag("usessl")?)) {
-        (Some(true), _) if flag("verifyca")? == Some(false) => "required",
-        (Some(true), _) if flag("verifyidentity")? == Some(false) => "verify_ca",
+        (Some(true), _) if flag("verifyca")?.or(flag("verifyservercertificate")?) == Some(false) => "required",
         (Some(true), _) => "verify_identity",
+        (_, Some(true)) if flag("verifyservercertificate")? == Some(true) => "verify_identity",
         (_, Some(true)) => "required",
         (_, Some(false)) => "disabled",
         _ => "preferred",
@@ -78,10 +77,9 @@ fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Op
     let mode = parameters.get("sslmode").map_or(default, String::as_str).to_ascii_lowercase().replace('-', "_");
     let trust = match mode.as_str() {
         "disabled" | "disable" => return certificates.none_for("the URL turns TLS off").map(|()| (None, true)),
-        "preferred" | "required" | "verify_ca" if certificates.roots.is_some() => Trust::Authority,
-        "preferred" | "required" => Trust::Anybody,
-        // A public authority signs for anybody, so its signature proves nothing without the name.
-        "verify_ca" | "verify_identity" | "verify_full" => Trust::AuthorityAndName,
+        "preferred" | "required" if certificates.roots.is_none() => Trust::Anybody,
+        // The driver can't check an authority without the name.
+        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => Trust::AuthorityAndName,
         _ => {
             let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
             return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));

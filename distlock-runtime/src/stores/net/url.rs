@@ -64,6 +64,7 @@ impl Parameter<'_> {
         // Without these, the locks would be elsewhere.
         let fix = match self.name {
             "db" | "database" => "write the database into the path, after the host",
+            "sslaccept" | "tls" => "write `ssl-mode=VERIFY_IDENTITY` for MySQL, or use the scheme for TLS",
             "currentSchema" | "search_path" => "write `schema=` for PostgreSQL",
             _ => "correct or remove it, see the store's page in docs/stores",
         };
