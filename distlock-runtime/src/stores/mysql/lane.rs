@@ -42,6 +42,7 @@ pub(super) struct Answer {
     pub(super) outcomes: Arc<[Outcome]>,
     /// How many requests of the batch came after this one.
     pub(super) before_last: usize,
+    pub(super) is_alone: bool,
 }
 
 pub(super) struct Kind {
@@ -102,8 +103,10 @@ impl Shared {
             batch.sort_by(|one, other| one.name.cmp(&other.name));
             let task = tokio::spawn(async move {
                 let outcomes = shared.send(&mut batch).await;
+                let is_alone = batch.len() == 1;
                 for (before_last, request) in batch.into_iter().rev().enumerate() {
-                    let _ = request.reply.send(outcomes.clone().map(|outcomes| Answer { outcomes, before_last }));
+                    let _ =
+                        request.reply.send(outcomes.clone().map(|outcomes| Answer { outcomes, before_last, is_alone }));
                 }
                 drop(slot);
             });

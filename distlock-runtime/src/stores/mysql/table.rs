@@ -50,18 +50,14 @@ impl Table {
     /// Reads the answer to [`select`]. Returns `None` if the record is too long for it.
     fn found(&self, key: &str, Answer { outcomes, .. }: &Answer) -> Reply<Option<Found<u64>>> {
         let unreadable = || damaged(&self.locate(key));
-        let [clock, records] = &outcomes[..] else { return Err(unreadable()) };
-        let [now, is_read_only] = clock.rows.first().map_or(&[][..], Vec::as_slice) else { return Err(unreadable()) };
+        let rows = outcomes.first().map_or(&[][..], |first| &first.rows);
+        let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else { return Err(unreadable()) };
         if is_read_only != b"0" {
             self.pool.clear();
             return Err(read_only(&self.pool.address.target.to_string()));
         }
-        let record = match records
-            .rows
-            .iter()
-            .map(Vec::as_slice)
-            .find(|row| row.first().is_some_and(|name| name == key.as_bytes()))
-        {
+        let is_ours = |row: &&[Vec<u8>]| row.first().is_some_and(|name| name == key.as_bytes());
+        let record = match rows.iter().filter_map(|row| row.get(2..)).find(is_ours) {
             None => None,
             Some([_, _, is_long, _]) if is_long == b"1" => return Ok(None),
             Some([_, stamp, _, record]) => Some(parse(record).zip(parse(stamp)).ok_or_else(unreadable)?),
@@ -111,16 +107,18 @@ impl Backend for Table {
             (Some(old), None) => format!("DELETE FROM distlock_records WHERE {}", row(old)),
         };
         let answer = match old {
-            _ if is_long => self.long.ask(String::new(), transaction(&claim(prefix, &name), &statement)).await,
+            _ if is_long => self.long.ask(String::new(), claim(prefix, &name) + &statement).await,
             None => self.inserts.ask(name, statement).await,
             Some(_) => self.changes.ask(name, statement).await,
         };
         match answer {
-            // The last statement is the commit.
-            Ok(Answer { outcomes, before_last }) => match outcomes.iter().rev().nth(before_last + 1) {
-                Some(own) => Ok(own.affected == 1),
-                None => Err(StoreError::unanswered(format!("{self:?} has answered only a part of a batch"))),
-            },
+            // After several statements comes the commit.
+            Ok(Answer { outcomes, before_last, is_alone }) => {
+                match outcomes.iter().rev().nth(before_last + usize::from(!is_alone)) {
+                    Some(own) => Ok(own.affected == 1),
+                    None => Err(StoreError::unanswered(format!("{self:?} has answered only a part of a batch"))),
+                }
+            }
             Err(error) if error.is(Cause::LockTimeout) => Ok(false),
             Err(error) => Err(error),
         }
@@ -168,8 +166,8 @@ impl fmt::Debug for Table {
 
 fn select(prefix: &str, names: &str, longest: impl fmt::Display) -> String {
     format!(
-        "SELECT {NOW}, {IS_READ_ONLY}; SELECT name, stamp, LENGTH(record) > {longest}, IF(LENGTH(record) > {longest}, '', record) \
-         FROM distlock_records WHERE prefix = {prefix} AND name IN ({names})"
+        "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {longest}, IF(LENGTH(record) > {longest}, '', record) \
+         FROM (SELECT 1) one LEFT JOIN distlock_records ON prefix = {prefix} AND name IN ({names})"
     )
 }
 
@@ -181,21 +179,26 @@ fn claim(prefix: &str, names: &str) -> String {
     )
 }
 
-/// It is one request, so a client that is paused or cut off holds no row.
-fn transaction(claim: &str, statements: &str) -> String {
-    format!("START TRANSACTION; {claim} {statements}; COMMIT")
+/// It is one request, so a client that is paused or cut off holds no row. A lone statement commits by itself, which spares two answers.
+fn transaction(claim: &str, batch: &[Request]) -> String {
+    let statements = statements("", batch);
+    if batch.len() == 1 {
+        format!("{claim} {statements}")
+    } else {
+        format!("START TRANSACTION; {claim} {statements}; COMMIT")
+    }
 }
 
 fn read(prefix: &str, batch: &[Request]) -> String {
     select(prefix, &names(batch), SHORT)
 }
 
-fn insert(prefix: &str, batch: &[Request]) -> String {
-    transaction("", &statements(prefix, batch))
+fn insert(_: &str, batch: &[Request]) -> String {
+    transaction("", batch)
 }
 
 fn change(prefix: &str, batch: &[Request]) -> String {
-    transaction(&claim(prefix, &names(batch)), &statements(prefix, batch))
+    transaction(&claim(prefix, &names(batch)), batch)
 }
 
 fn statements(_: &str, batch: &[Request]) -> String {
