@@ -10,7 +10,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --only <workload>  only this one; may be repeated: shared, idempotent, tls, apart, network, contended, held, redlock,
                      frozen, postgres, postgresheld, stores;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for recipes.md: recipes, etcdheld; for operations.md: lists, leaders
+                     for recipes.md: recipes, etcdheld; for operations.md: lists, leaders;
+                     for records.md: records, hot, growth; for builds.md: builds
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured
 
 Peers in other languages take part where they are installed, or where these variables say:

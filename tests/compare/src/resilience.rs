@@ -1,5 +1,6 @@
 //! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and ZooKeeper. Each case has its own process and server.
 
+mod builds;
 mod cleaning;
 mod forwarder;
 mod operations;
@@ -7,6 +8,7 @@ mod outage;
 mod overload;
 mod poolers;
 mod recipes;
+mod records;
 mod service;
 mod waiters;
 
@@ -31,7 +33,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 3] = [
+const PAGES: [(&str, &str, &[Scenario]); 5] = [
     (
         "resilience.md",
         RESILIENCE,
@@ -39,6 +41,8 @@ const PAGES: [(&str, &str, &[Scenario]); 3] = [
     ),
     ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::HELD]),
     ("operations.md", operations::ABOUT, &[operations::LISTS, operations::LEADERS]),
+    ("records.md", "# Files and MySQL", &[records::FREE, records::HOT, records::GROWTH]),
+    ("builds.md", "# The cost of a build", &[builds::SCENARIO]),
 ];
 
 pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockGuard, LockManager, distributed_lock};
 use harness::etcd::{self, Etcd};
+use harness::folder::Folder;
 use harness::kubernetes::Kubernetes;
+use harness::mysql::Mysql;
 use harness::postgres::Postgres;
 use harness::quorum::Quorum;
 use harness::server::Server;
@@ -17,6 +19,8 @@ pub(crate) enum Store {
     Etcd(Etcd),
     ZooKeeper(ZooKeeper),
     Kubernetes(Kubernetes),
+    Mysql(Mysql),
+    Files(Folder),
 }
 
 impl Store {
@@ -24,6 +28,8 @@ impl Store {
     pub(crate) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(Server::options().directive("appendonly", "yes").start().await),
+            Some("MariaDB") => Store::Mysql(Mysql::on_disk().await),
+            Some("files") => Store::Files(Folder::on_disk()),
             Some("etcd") => Store::Etcd(etcd::Options { is_durable: true, ..Default::default() }.start().await),
             Some("ZooKeeper") => {
                 // The tests turn the optimizing compiler and `fsync` off.
@@ -56,6 +62,8 @@ impl Store {
             Store::Etcd(cluster) => cluster.addresses.join(","),
             Store::ZooKeeper(ensemble) => ensemble.addresses.join(","),
             Store::Kubernetes(cluster) => cluster.address.clone(),
+            Store::Mysql(server) => server.address(),
+            Store::Files(_) => String::new(),
         }
     }
 
@@ -74,6 +82,8 @@ impl Store {
             Store::Etcd(_) => format!("etcd://{address}"),
             Store::ZooKeeper(_) => format!("zookeeper://{address}"),
             Store::Kubernetes(cluster) => cluster.url_at("locks", address),
+            Store::Mysql(server) => server.url_at(address),
+            Store::Files(folder) => folder.url(),
         }
     }
 }
