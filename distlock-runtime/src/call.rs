@@ -1,6 +1,7 @@
 //! One call, from its keys to its end.
 
 mod run;
+mod lifecycle;
 mod outcome;
 #[cfg(feature = "idempotent")]
 mod saved;
@@ -33,10 +34,11 @@ pub(crate) use self::frames::held;
 #[cfg(test)]
 pub(crate) use self::frames::innermost;
 pub use self::guard::LockGuard;
+pub(crate) use self::lifecycle::{LeaseCell, Lifecycle, Prepared, lifecycle, of_prepared};
 pub use self::outcome::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 #[cfg(feature = "idempotent")]
 pub use self::replay::track_replay;
-pub(crate) use self::run::{LeaseCell, Prepared, run};
+pub(crate) use self::run::run;
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]

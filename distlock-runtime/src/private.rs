@@ -21,7 +21,7 @@ pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 pub use self::scheduled::{JobFunctions, JobOutput, Owned, every, job_functions, schedule};
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
-use crate::call::{self, LeaseCell, Prepared};
+use crate::call::{self, LeaseCell, Lifecycle, Prepared};
 pub use crate::call::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 #[cfg(feature = "idempotent")]
 pub use crate::call::{Plain, Returned, Savable};
@@ -96,6 +96,7 @@ pub struct Call {
 
 impl Call {
     /// Takes what the attribute says. Mistakes are reported when the call runs. Without a manager, it uses the one in scope.
+    #[inline(never)]
     pub fn new(
         manager: Option<LockManager>,
         keys: Result<impl Into<Keys>, LockError>,
@@ -110,14 +111,20 @@ impl Call {
     #[cfg(feature = "idempotent")]
     #[must_use]
     pub fn in_function<T>(self, _: T) -> Call {
+        self.in_closure(type_name::<T>())
+    }
+
+    #[cfg(feature = "idempotent")]
+    fn in_closure(self, closure: &'static str) -> Call {
         // `trim_end_matches` would build a searcher in every call.
-        let function = std::iter::successors(Some(type_name::<T>()), |path| path.strip_suffix("::{{closure}}")).last();
+        let function = std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
         Call { identity: self.identity.map(|identity| Identity { function, ..identity }), ..self }
     }
 
     /// What makes two calls with the same key the same request.
     #[cfg(feature = "idempotent")]
     #[must_use]
+    #[inline(never)]
     pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
         Call { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
     }
@@ -131,6 +138,16 @@ impl Call {
     /// Where the function finds its lease once it runs.
     pub fn lease(&mut self) -> LeaseSource {
         LeaseSource(self.lease.get_or_insert_default().clone())
+    }
+
+    #[inline(never)]
+    fn lifecycle(self, result_type: Option<ResultType>) -> Lifecycle<impl Send> {
+        call::lifecycle(move || self.prepare(result_type))
+    }
+
+    fn prepare_blocking(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
+        // The process may end as soon as the call returns.
+        Call { options: self.options.release(Release::Confirmed), ..self }.prepare(result_type)
     }
 
     fn prepare(self, result_type: Option<ResultType>) -> Result<Prepared, LockError> {
@@ -178,8 +195,7 @@ pub fn begin<F: Future>(body: impl FnOnce() -> F) -> F {
 /// What is asked of the return type, or of `or_else`, is asked by [`by_outcome`] or [`or_else`] alone: a bound here would also
 /// be one of the future's type, and the compiler would complain twice.
 pub fn run<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> impl Future<Output = F::Output> {
-    let result_type = settling.result_type();
-    call::run(move || call.prepare(result_type), body, settling)
+    call::run(call.lifecycle(settling.result_type()), body, settling)
 }
 
 /// Runs the body under the call's lock, with what [`or_else`] puts beside it.
@@ -198,9 +214,7 @@ pub async fn synchronous<R>(body: impl FnOnce() -> R) -> R {
 
 /// Runs a [`synchronous`] body under the call's lock, on this thread.
 pub fn run_blocking<F: Future, G>(call: Call, body: F, settling: Fallback<F::Output, G>) -> F::Output {
-    // The process may end as soon as the call returns.
-    let call = Call { options: call.options.release(Release::Confirmed), ..call };
-    call::run_blocking(call.prepare(settling.result_type()), body, settling)
+    call::run_blocking(call.prepare_blocking(settling.result_type()), body, settling)
 }
 
 /// The same, with what [`or_else`] puts beside it.

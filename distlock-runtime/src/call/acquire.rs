@@ -1,5 +1,7 @@
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+
 use super::acquiring::Acquiring;
 use super::claim::NoLock;
 use super::engine::Engine;
@@ -27,8 +29,8 @@ pub(super) fn acquire(
         if frames::any() || acquisition.request.keys.len() > 1 {
             engine.order.record(&acquisition.request);
         }
-        // Box the rare paths to keep the future small.
-        let nested = NestedCall::of(&engine, &acquisition.request).map(|call| Box::pin(reenter(engine.clone(), call)));
+        // The rare paths are trait objects. That keeps the future small, and the compiler needn't prove for each function that they are `Send`.
+        let nested = NestedCall::of(&engine, &acquisition.request).map(|call| reenter(engine.clone(), call).boxed());
         let found = match nested {
             Some(nested) => nested.await,
             None => find(engine, &acquisition).await,
@@ -90,7 +92,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
             return Err(NoLock::Done(result));
         }
         if request.keys.len() > 1 {
-            Box::pin(look_for_result(&call.engine, request, call.lane)).await?;
+            look_for_result(&call.engine, request, call.lane).boxed().await?;
         }
     }
     let mut acquiring = Acquiring::new(call, acquisition, request.terms.wait);
@@ -100,7 +102,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
     } else if request.keys.len() == 1 {
         acquiring.wait_for_one().await?.into_guard(acquiring)
     } else {
-        let lease = Box::pin(acquiring.wait_for_several()).await?;
+        let lease = acquiring.wait_for_several().boxed().await?;
         acquiring.into_guard(lease)
     };
     Ok(guard.reported()?)

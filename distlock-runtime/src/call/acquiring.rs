@@ -4,6 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::claim::{Admitted, Claim, NoLock, Refused};
 use super::engine::ActiveCall;
 use super::guard::LockGuard;
@@ -108,7 +110,7 @@ impl<'a> Acquiring<'a> {
     pub(super) async fn admit(&mut self, until: Option<Time>) -> Result<Admitted, LockError> {
         match self.call.engine.admission().try_admit(&self.request().keys, self.call.lane) {
             Some(permit) => Ok(Ok(permit)),
-            None => Box::pin(self.wait_for_admission(until)).await,
+            None => self.wait_for_admission(until).boxed().await,
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::acquiring::{Acquiring, Attempt, SHORTEST_WAIT};
 use super::claim::{NoLock, Refused};
 use super::engine::AGAIN;
@@ -50,7 +52,7 @@ impl Acquiring<'_> {
         match self.claim.ask(admitted, timeout, WILL_QUEUE).await {
             Ok(lease) => Ok(Some(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
-            Err(failure @ Refused::Failed(_)) => Box::pin(self.repeat_until_answered(failure)).await,
+            Err(failure @ Refused::Failed(_)) => self.repeat_until_answered(failure).boxed().await,
             Err(refused) => Ok(self.must_wait(&refused)),
         }
     }

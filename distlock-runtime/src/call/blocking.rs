@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
@@ -18,8 +18,9 @@ use super::acquire::acquire;
 use super::claim::NoLock;
 use super::engine::Engine;
 use super::guard::LockGuard;
+use super::lifecycle::{Body, Ended, Prepared, free, with_steps};
 use super::outcome::Fallback;
-use super::run::{Prepared, begin, free};
+use super::run::Function;
 use crate::request::Acquisition;
 use crate::task::IoThread;
 use crate::{Lease, LockError};
@@ -33,9 +34,18 @@ pub(crate) fn run_blocking<F: Future, G>(
     body: F,
     settle: Fallback<F::Output, G>,
 ) -> F::Output {
+    let mut function = pin!(Function::new(body, settle));
+    let ended = run_to_end(prepared, function.as_mut());
+    function.settle(ended).unwrap_or_else(|| unreachable!("a call is settled once"))
+}
+
+fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ended {
     let engine = prepared.as_ref().ok().map(|prepared| prepared.engine.clone());
-    let call = begin(|| prepared, body, settle, acquire_with_io, free_with_io);
-    catch_unwind(AssertUnwindSafe(|| park_on(call))).unwrap_or_else(|panic| {
+    let call = || {
+        let mut lifecycle = pin!(with_steps(|| prepared, acquire_with_io, free_with_io));
+        park_on(poll_fn(|cx| lifecycle.as_mut().poll(body.as_mut(), cx)))
+    };
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
             // The panic may end the process before the watchdog has released the lock.
             let _ = engine.block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.settled()));

@@ -1,6 +1,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+
 use super::engine::Engine;
 use super::frames;
 use crate::LockError;
@@ -73,12 +75,12 @@ impl Claim {
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {
-                Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
+                self.engine.watchdog.released(&self.acquisition.request, last).boxed().await;
             }
             match (self.ask_once(timeout, next_try).await, pending) {
                 // A call that goes on to the queue gets the lock there.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
-                    Box::pin(self.engine.watchdog.released(&self.acquisition.request, last)).await;
+                    self.engine.watchdog.released(&self.acquisition.request, last).boxed().await;
                     self.ask_once(timeout, next_try).await
                 }
                 (answer, _) => answer,

@@ -62,7 +62,7 @@ impl HeldLocks {
     }
 
     /// Keeps the locks from now until `work` ends. Calls in `work` can reenter them.
-    pub(crate) fn lend_to<F: Future>(mut self, work: Pin<Box<F>>) -> impl Future<Output = F::Output> {
+    pub(crate) fn lend_to<F: Future + ?Sized>(mut self, work: Pin<Box<F>>) -> impl Future<Output = F::Output> {
         // One value, so that the work is dropped before the locks are released.
         let mut lent = (work, self.retain());
         // A lost lease stays, so that a call for its key fails, and doesn't take the lock again.

@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{fmt, mem};
 
+use futures_util::FutureExt;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::engine::{ActiveCall, Engine};
@@ -168,10 +169,10 @@ impl LockGuard {
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
         if self.lease.is_nested() || !self.lease.seal() {
-            return Box::pin(self.leave(how)).await;
+            return self.leave(how).boxed().await;
         }
         match self.result.as_ref().map(|result| Lane::of_result(&result.text)) {
-            Some(lane @ Lane::Upload(_)) => Box::pin(self.release_in_turn(lane, how)).await,
+            Some(lane @ Lane::Upload(_)) => self.release_in_turn(lane, how).boxed().await,
             _ => self.release_in_store(how).await,
         }
     }

@@ -22,6 +22,8 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+
 use super::acquiring::{Acquiring, SHORTEST_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
 use super::engine::{AGAIN, Engine};
@@ -42,7 +44,7 @@ impl Acquiring<'_> {
         let front = match self.call.engine.queues.join(request.keys.first()).front_at_once(request.terms.mode) {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
-            Err(waiter) => Box::pin(self.reach_front(waiter)).await?,
+            Err(waiter) => self.reach_front(waiter).boxed().await?,
         };
         let queue = self.front.insert(front.queue().clone()).clone();
         let mut at_front = AtFront { front: Some(front), waiting: None };
@@ -89,7 +91,7 @@ impl Acquiring<'_> {
             self.deadline = self.deadline_for_an_answer();
         }
         self.call.begin_to_wait(request)?;
-        let (lease, is_contended) = Box::pin(self.wait_in_store(queue, &mut at_front.waiting)).await?;
+        let (lease, is_contended) = self.wait_in_store(queue, &mut at_front.waiting).boxed().await?;
         Ok((lease, HandOvers::new(is_contended, queue.waiting())))
     }
 

@@ -1,11 +1,14 @@
 //! `on_drop = finish`: a call runs in its caller's task, and moves to a task of its own only if it is dropped.
 
+use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 use tokio::runtime::Handle;
 use tracing::instrument::WithSubscriber;
@@ -16,24 +19,39 @@ use crate::call::HeldLocks;
 use crate::{events, task};
 
 /// Lets `call` run to its end if it is dropped after its function has `started`.
-pub fn finish_on_drop<F: Future + Send + 'static>(started: Started, call: F) -> Finishing<F> {
-    Finishing { call: Some(Box::pin(call)), started, caller: None, detach: Caller::detach }
+pub fn finish_on_drop<F: Future + Send + 'static>(started: Started, call: F) -> Finishing<F, F::Output> {
+    let erased = Erased { call: Some(Box::pin(call)), started, caller: None, detach: Caller::detach };
+    Finishing { erased: AssertUnwindSafe(erased), call: PhantomData }
 }
 
 /// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one once.
 #[allow(missing_debug_implementations)]
-pub struct Finishing<F> {
-    call: Option<Pin<Box<F>>>,
-    started: Started,
-    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is captured in a poll.
-    caller: Option<AssertUnwindSafe<Caller>>,
-    detach: fn(Caller, Pin<Box<F>>),
+pub struct Finishing<F, T> {
+    erased: AssertUnwindSafe<Erased<T>>,
+    /// It is as unwind-safe as the call.
+    call: PhantomData<Box<F>>,
 }
 
-impl<F: Future> Future for Finishing<F> {
-    type Output = F::Output;
+impl<F, T> Future for Finishing<F, T> {
+    type Output = T;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        self.erased.poll(cx)
+    }
+}
+
+/// All functions with the same return type share its code.
+struct Erased<T> {
+    call: Option<BoxFuture<'static, T>>,
+    started: Started,
+    /// Set once the function has started. A drop happens outside of the caller's scopes, so this is captured in a poll.
+    caller: Option<Caller>,
+    detach: fn(Caller, BoxFuture<'static, T>),
+}
+
+impl<T> Erased<T> {
+    #[inline(never)]
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
         // Taken out for the poll, so that a call that panics is dropped and not detached.
         let Some(mut call) = self.call.take() else {
             events::polled_after_its_end();
@@ -43,17 +61,17 @@ impl<F: Future> Future for Finishing<F> {
         if polled.is_pending() {
             self.call = Some(call);
             if self.started.0.load(Ordering::Relaxed) {
-                self.caller.get_or_insert_with(|| AssertUnwindSafe(Caller::current()));
+                self.caller.get_or_insert_with(Caller::current);
             }
         }
         polled
     }
 }
 
-impl<F> Drop for Finishing<F> {
+impl<T> Drop for Erased<T> {
     fn drop(&mut self) {
         if let (Some(call), Some(caller)) = (self.call.take(), self.caller.take()) {
-            (self.detach)(caller.0, call);
+            (self.detach)(caller, call);
         }
     }
 }
@@ -78,13 +96,17 @@ impl Caller {
         }
     }
 
-    fn detach<F: Future + Send + 'static>(self, call: Pin<Box<F>>) {
+    fn detach<T: 'static>(self, call: BoxFuture<'static, T>) {
+        self.spawn(Box::pin(call.map(drop)));
+    }
+
+    fn spawn(self, call: BoxFuture<'static, ()>) {
         let Caller { runtime, span, subscriber, manager, locks } = self;
         let call = locks.lend_to(call);
         let call = async move {
             match manager {
-                Some(manager) => drop(manager.scope(call).await),
-                None => drop(call.await),
+                Some(manager) => manager.scope(call).await,
+                None => call.await,
             }
         };
         let call = call.instrument(span).with_subscriber(subscriber);

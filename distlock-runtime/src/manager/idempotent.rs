@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::LockRequest;
 use crate::LockError;
-use crate::call::{Returned, by_outcome, run};
+use crate::call::{Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
 
 /// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set the other options before that.
@@ -79,6 +79,6 @@ impl IdempotentRequest {
         let settling = by_outcome().saving(Returned::new().saving());
         let result_type = settling.result_type();
         let prepared = identity.and_then(|identity| request.prepare(Identity { result_type, ..identity }));
-        run(|| prepared, future, settling)
+        run(of_prepared(prepared), future, settling)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 use super::LockRequest;
-use crate::call::{Engine, LeaseCell, Prepared, by_outcome, run};
+use crate::call::{Engine, LeaseCell, Prepared, by_outcome, of_prepared, run};
 use crate::clock::Time;
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
@@ -61,7 +61,7 @@ impl LockRequest {
             let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
             let lease = || cell.get().cloned().unwrap_or_else(Lease::none);
             let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
-            let campaign = run(|| Ok(prepared), async { Ok(task(lease()).await) }, by_outcome());
+            let campaign = run(of_prepared(Ok(prepared)), async { Ok(task(lease()).await) }, by_outcome());
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
                 // The lease outlasts the task while one of its `spawn_blocking` closures runs.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => return Ok(Some(output)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use crate::call::{BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, run};
+use crate::call::{BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run};
 use crate::key::{Key, Keys};
 use crate::options::{Mode, OnLost, Options, Release};
 use crate::request::{Acquisition, Identity};
@@ -228,8 +228,7 @@ impl LockRequest {
         F: Future<Output = Result<T, E>>,
         E: From<LockError>,
     {
-        let prepared = self.prepare(Identity::default());
-        run(|| prepared, future, by_outcome())
+        run(of_prepared(self.prepare(Identity::default())), future, by_outcome())
     }
 
     pub(super) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {

@@ -1,0 +1,277 @@
+//! A call under a lock: acquire, hold, release. It sees the body through a trait object, so it is compiled once, in this crate.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use pin_project_lite::pin_project;
+use tracing::Span;
+
+use super::acquire::acquire;
+use super::claim::NoLock;
+use super::engine::Engine;
+use super::frames::Polling;
+use super::guard::LockGuard;
+use super::release::NotReleased;
+use crate::lease::Lease;
+use crate::request::Acquisition;
+use crate::{LockError, OnLost, events};
+
+/// Where a function finds its lease once it runs.
+pub(crate) type LeaseCell = Arc<OnceLock<Lease>>;
+
+/// A call that can be made.
+pub(crate) struct Prepared {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) acquisition: Acquisition,
+    pub(crate) lease: Option<LeaseCell>,
+}
+
+pub(crate) trait Body {
+    /// Once the body is ready, it is dropped, and what it has returned is kept.
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()>;
+
+    /// Drops the body.
+    fn stop(self: Pin<&mut Self>);
+
+    fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String>;
+}
+
+pub(super) struct Ended {
+    pub(super) how: Ending,
+    /// The call's span.
+    pub(super) span: Span,
+}
+
+pub(super) enum Ending {
+    /// With how the lock was lost, if it was.
+    Returned(Result<(), LockError>),
+    Replayed(Arc<str>, Acquisition),
+    Failed(LockError),
+}
+
+pin_project! {
+    /// The type of the state has no name. Through a trait, the user's crate would compile its `poll` again, so this has a pointer to it.
+    pub(crate) struct Lifecycle<S> {
+        #[pin]
+        state: S,
+        poll: fn(Pin<&mut S>, Pin<&mut dyn Body>, &mut Context<'_>) -> Poll<Ended>,
+    }
+}
+
+impl<S> Lifecycle<S> {
+    pub(super) fn poll(self: Pin<&mut Self>, body: Pin<&mut dyn Body>, cx: &mut Context<'_>) -> Poll<Ended> {
+        let this = self.project();
+        (this.poll)(this.state, body, cx)
+    }
+}
+
+/// The lifecycle of a call that is prepared already.
+#[inline(never)]
+pub(crate) fn of_prepared(prepared: Result<Prepared, LockError>) -> Lifecycle<impl Send> {
+    lifecycle(|| prepared)
+}
+
+/// `prepare` is called at the first poll, since only then is it known which manager is in scope. Call this from a function that is neither
+/// generic nor inlined.
+pub(crate) fn lifecycle(prepare: impl FnOnce() -> Result<Prepared, LockError>) -> Lifecycle<impl Sized> {
+    with_steps(prepare, acquire, free)
+}
+
+/// The same, with the steps that talk to the store.
+pub(super) fn with_steps<A: Future<Output = Result<LockGuard, NoLock>>, R: Future<Output = Result<(), LockError>>>(
+    prepare: impl FnOnce() -> Result<Prepared, LockError>,
+    acquire: impl Fn(Arc<Engine>, Acquisition) -> A,
+    free: impl Fn(LockGuard) -> R,
+) -> Lifecycle<impl Sized> {
+    let phase = Phase::Preparing { prepare: Some(prepare) };
+    let state = State { phase, span: Span::none(), part: Span::none(), lease: None, steps: (acquire, free) };
+    Lifecycle { state, poll: poll_state }
+}
+
+/// Releases the lock of a function that has ended. Fails if the lock was lost before, and the function should have been stopped.
+pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
+    let release = guard.lease().request().terms.release;
+    let lost = guard.free(release).await.err().and_then(NotReleased::lost);
+    let lease = guard.lease();
+    match lost.filter(|_| lease.request().terms.on_lost == OnLost::Cancel) {
+        Some(reason) => Err(lease.lost_error(reason)),
+        None => Ok(()),
+    }
+}
+
+pin_project! {
+    struct State<P, A, R, Steps> {
+        #[pin]
+        phase: Phase<P, A, R>,
+        // The call's span, and of that the part that is under way.
+        span: Span,
+        part: Span,
+        lease: Option<LeaseCell>,
+        steps: Steps,
+    }
+}
+
+pin_project! {
+    #[project = PhaseProjection]
+    enum Phase<P, A, R> {
+        Preparing { prepare: Option<P> },
+        Refused { error: Option<LockError> },
+        Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
+        Holding { guard: Running },
+        Releasing { #[pin] releasing: R },
+        Done,
+    }
+}
+
+fn poll_state<P, A, R, Acquire, Free>(
+    state: Pin<&mut State<P, A, R, (Acquire, Free)>>,
+    mut body: Pin<&mut dyn Body>,
+    cx: &mut Context<'_>,
+) -> Poll<Ended>
+where
+    P: FnOnce() -> Result<Prepared, LockError>,
+    A: Future<Output = Result<LockGuard, NoLock>>,
+    R: Future<Output = Result<(), LockError>>,
+    Acquire: Fn(Arc<Engine>, Acquisition) -> A,
+    Free: Fn(LockGuard) -> R,
+{
+    let mut this = state.project();
+    let (acquire, free) = &*this.steps;
+    if let PhaseProjection::Preparing { prepare } = this.phase.as_mut().project() {
+        let Some(prepare) = prepare.take() else { return Poll::Pending };
+        match prepare() {
+            Ok(Prepared { engine, acquisition, lease }) => {
+                let context = &acquisition.request.context;
+                (*this.span, *this.part, *this.lease) = (context.span.clone(), context.acquiring(), lease);
+                let acquiring = acquire(engine, acquisition.clone());
+                this.phase.set(Phase::Acquiring { acquiring, acquisition });
+            }
+            Err(error) => this.phase.set(Phase::Refused { error: Some(error) }),
+        }
+    }
+    let in_span = this.span.enter();
+    let mut judged = false;
+    let how = loop {
+        // Each arm sets the next phase by itself: what is moved then is as large as that, and not as the largest.
+        match this.phase.as_mut().project() {
+            PhaseProjection::Refused { error } => {
+                let Some(error) = error.take() else { return Poll::Pending };
+                break Ending::Failed(error);
+            }
+            PhaseProjection::Acquiring { acquiring, acquisition } => {
+                let acquired = ready!(this.part.in_scope(|| acquiring.poll(cx)));
+                match acquired.and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part)) {
+                    Ok(guard) => this.phase.set(Phase::Holding { guard: Running(Some(guard)) }),
+                    Err(NoLock::Failed(error)) => break Ending::Failed(error),
+                    Err(NoLock::Done(saved)) => break Ending::Replayed(saved, acquisition.clone()),
+                }
+                judged = true;
+            }
+            PhaseProjection::Holding { guard } => {
+                match ready!(this.part.in_scope(|| poll_holding(guard, body.as_mut(), judged, cx))) {
+                    Ok(mut guard) => {
+                        *this.part = Span::none();
+                        guard.save(body.as_mut().result_to_save(guard.lease()));
+                        this.phase.set(Phase::Releasing { releasing: free(guard) });
+                    }
+                    Err(error) => break Ending::Failed(error),
+                }
+            }
+            PhaseProjection::Releasing { releasing } => break Ending::Returned(ready!(releasing.poll(cx))),
+            // It was polled after its end, or after it panicked: a mistake of the caller's, but none to panic for.
+            PhaseProjection::Preparing { .. } | PhaseProjection::Done => {
+                events::polled_after_its_end();
+                return Poll::Pending;
+            }
+        }
+    };
+    if !matches!(how, Ending::Returned(_)) {
+        body.stop();
+    }
+    this.phase.set(Phase::Done);
+    *this.part = Span::none();
+    drop(in_span);
+    Poll::Ready(Ended { how, span: std::mem::replace(this.span, Span::none()) })
+}
+
+/// The guard of a function that has started. It is taken out when the function ends, is stopped or panics.
+struct Running(Option<LockGuard>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
+            && lease.request().terms.idempotent.is_some()
+            && lease.is_held()
+        {
+            // The caller may be unwinding, and a second panic would abort the process.
+            let _ = events::contained(|| lease.acquisition().reporter().dropped());
+        }
+    }
+}
+
+/// Gets ready for the function. None begins under a lock that is lost by now, also if losses don't stop it.
+fn begin_to_hold(guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) -> Result<LockGuard, NoLock> {
+    if let Some(cell) = cell {
+        // It is empty: a call gets its lock once.
+        let _ = cell.set(guard.lease().clone());
+    }
+    *part = guard.lease().request().context.holding();
+    guard.lease().ensure_held()?;
+    guard.engine().watchdog.hold_at_least(guard.lease());
+    Ok(guard)
+}
+
+/// Polls the body while its lock is held. The guard comes back after the body is gone.
+fn poll_holding(
+    Running(place): &mut Running,
+    body: Pin<&mut dyn Body>,
+    judged: bool,
+    cx: &mut Context<'_>,
+) -> Poll<Result<LockGuard, LockError>> {
+    // Out of its place while the body is polled: if the body panics, the lock is released on the way.
+    let Some(guard) = place.take() else { return Poll::Pending };
+    let mut stopping = StopsBody(body);
+    let polled = poll_body(&guard, stopping.0.as_mut(), judged, cx)?;
+    std::mem::forget(stopping);
+    if polled.is_ready() {
+        return Poll::Ready(Ok(guard));
+    }
+    *place = Some(guard);
+    Poll::Pending
+}
+
+/// Drops a body before its guard, if the lock is lost or the body panics.
+struct StopsBody<'a, 'b>(Pin<&'a mut (dyn Body + 'b)>);
+
+impl Drop for StopsBody<'_, '_> {
+    fn drop(&mut self) {
+        self.0.as_mut().stop();
+    }
+}
+
+/// Polls the body if its lease is good. The lease is judged by the clock before every poll, unless that was done just now, so
+/// that a process that was paused for longer than its lease does not take another step.
+fn poll_body(
+    guard: &LockGuard,
+    body: Pin<&mut dyn Body>,
+    judged: bool,
+    cx: &mut Context<'_>,
+) -> Poll<Result<(), LockError>> {
+    let lease = guard.lease();
+    let cancels = lease.request().terms.on_lost == OnLost::Cancel;
+    if !judged && let (Err(error), true) = (lease.ensure_held(), cancels) {
+        return Poll::Ready(Err(error));
+    }
+    let polling = Polling::begin(lease);
+    if body.poll(cx).is_ready() {
+        return Poll::Ready(Ok(()));
+    }
+    drop(polling);
+    if cancels {
+        lease.watch_body(cx.waker());
+        // A loss before this line woke nobody.
+        lease.ensure_held()?;
+    }
+    Poll::Pending
+}
