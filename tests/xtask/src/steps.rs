@@ -93,8 +93,9 @@ fn all_stores(sample: &str) -> Result<(), String> {
     let tests = format!("{sample} {}", cargo!(test "--quiet --no-fail-fast --tests --"));
     let foreground = || {
         in_order(&[("tests", &skip_missing(tests, STORES))])?;
-        // etcd, ZooKeeper and Kubernetes each need most of a core.
-        random_faults(&[REDIS_TOPOLOGIES, &["postgres", "mysql", "file"]].concat())?;
+        // More at once would starve each other on two cores. etcd, ZooKeeper and Kubernetes each need most of one.
+        random_faults(REDIS_TOPOLOGIES)?;
+        random_faults(&["postgres", "mysql", "file"])?;
         let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
         stores.try_for_each(|store| random_faults(&[store]))
     };
