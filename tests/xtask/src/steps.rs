@@ -46,7 +46,7 @@ const FULL: &[Step<'_>] = &[
     ),
     (
         "semver",
-        "cargo semver-checks -p distlock -p distlock-runtime --all-features --baseline-rev a0b90d8 --release-type minor",
+        "cargo semver-checks -p distlock -p distlock-runtime --all-features --baseline-rev 8b0d06b --release-type minor",
     ),
     ("files alone", "cargo clippy --package distlock --no-default-features --features file -- --deny warnings"),
     ("tower alone", "cargo clippy --package distlock --no-default-features --features tower -- --deny warnings"),
