@@ -97,14 +97,21 @@ fn children(parent: Pid) -> Vec<Pid> {
 /// Returns the supervisor when it has left the group of `distlock`.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
-    eventually("the supervisor's session", async || rustix::process::getsid(Some(id)) == Ok(id)).await;
+    // In a container, the session before it may have the id 0, at which `rustix::process::getsid` panics.
+    let name = id.to_string();
+    eventually("the supervisor's session", async || stat(&name).get(3) == Some(&name)).await;
     id
+}
+
+/// The fields of a process that follow its name: state, parent, group, session and more. None if it is gone.
+fn stat(id: &str) -> Vec<String> {
+    let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+    status.rsplit_once(") ").map_or("", |(_, rest)| rest).split_whitespace().map(str::to_owned).collect()
 }
 
 /// The letter that `ps` shows, or `Z` for a process that is gone.
 fn state(id: &str) -> char {
-    let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    status.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).unwrap_or('Z')
+    stat(id).first().and_then(|state| state.chars().next()).unwrap_or('Z')
 }
 
 async fn until_state(id: &str, wanted: char) {
