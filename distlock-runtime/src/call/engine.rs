@@ -164,6 +164,10 @@ impl Engine {
         if is_refused { Err(LockError::ShuttingDown) } else { Ok(()) }
     }
 
+    pub(super) fn has_max_waiters(&self) -> bool {
+        self.waiters.get() >= self.defaults.max_waiters
+    }
+
     pub(crate) fn is_closing(&self) -> bool {
         self.is_closing.load(Ordering::SeqCst)
     }

@@ -41,6 +41,11 @@ impl Acquiring<'_> {
     /// If the future is dropped, its place goes to the next caller of this process, or is given up.
     pub(super) async fn wait_for_one(&mut self) -> Result<Granted, NoLock> {
         let request = self.request();
+        let engine = &self.call.engine;
+        if engine.has_max_waiters() && engine.admission().try_admit(&request.keys, self.call.lane).is_none() {
+            // This refuses the call before it has built a local queue. Under overload, refusals take time from the other calls.
+            self.call.begin_to_wait(request)?;
+        }
         let front = match self.call.engine.queues.join(request.keys.first()).front_at_once(request.terms.mode) {
             Ok(front) => front,
             // Box the slow paths to keep the future small.
