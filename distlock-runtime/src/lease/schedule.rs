@@ -106,8 +106,8 @@ impl Schedule {
     pub(super) fn take_due(&mut self, now: Time) -> Work {
         let mut work = Work { now, ..Work::default() };
         while let Some(first) = self.leases.first_entry() {
-            // What isn't due yet may fill up the last request, and no more.
-            let is_next = first.key().0 <= now || work.renewals.len() < MOST_RENEWALS;
+            // What isn't due yet may fill up four requests. Each wake-up finds the processor's caches cold, but eight are no cheaper.
+            let is_next = first.key().0 <= now || work.renewals.len() < 4 * MOST_RENEWALS;
             let Some(progress) = *first.get().progress() else {
                 // Nobody watches it any more.
                 first.remove();
