@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use distlock::store::LockMode::{Exclusive, Read};
-use distlock::store::{Acquired, Lock, Renewed, StoreError};
+use distlock::store::LockMode::{self, Exclusive, Permits, Read};
+use distlock::store::{Acquired, Lock, Renewed, Store, StoreError};
 use distlock::{LockError, LockManager, Mode};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
@@ -61,6 +61,67 @@ async fn a_key_has_one_winner() {
         matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
     };
     assert_eq!(join_all(tokens.iter().enumerate().map(acquire)).await.into_iter().filter(|won| *won).count(), 2);
+}
+
+/// Asks for a key in each of these modes, in one batch. Returns how many got it.
+async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
+    let acquire = async |key, mode| {
+        let token = fastrand::u64(..).to_string();
+        let mut lock = Lock::new(key, &token, 10 * LONG);
+        (lock.mode, lock.timeout) = (mode, LONG);
+        matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
+    };
+    // The first request is sent alone.
+    let (_, won) = tokio::join!(biased; acquire("first", Read), join_all(modes.iter().map(|mode| acquire(key, *mode))));
+    won.into_iter().filter(|won| *won).count()
+}
+
+#[tokio::test]
+async fn shares_in_a_batch_keep_to_their_limit_and_mode() {
+    let database = Database::create().await;
+    let store = locks(&database.url()).await.store();
+    assert_eq!(winners(&*store, "permits", &[Permits(5); 3]).await, 3);
+    assert_eq!(winners(&*store, "permits", &[Permits(9), Permits(5), Read, Permits(9)]).await, 2);
+    assert_eq!(winners(&*store, "permits", &[Permits(9); 3]).await, 0, "the lowest limit of the holders counts");
+    assert_eq!(winners(&*store, "crowd", &[Permits(5); 40]).await, 5);
+    assert_eq!(winners(&*store, "mixed", &[Read, Permits(5)]).await, 1);
+    assert_eq!(winners(&*store, "written", &[Exclusive]).await, 1);
+    assert_eq!(winners(&*store, "written", &[Read; 3]).await, 0);
+}
+
+#[tokio::test]
+async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
+    let database = Database::create().await;
+    let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
+    let readers =
+        try_join_all((0..9).map(|_| locks.lock("k").mode(Mode::Read).ttl(10 * LONG).acquire())).await.unwrap();
+    let writer = tokio::spawn(other.lock("k").wait(LONG).acquire());
+    let waiters = "SELECT count(*) FROM distlock_callers WHERE state = 'waits'";
+    eventually("the writer to wait", async || number(&database, waiters).await == 1).await;
+    assert_eq!(winners(&*locks.store(), "k", &[Read; 3]).await, 0);
+    try_join_all(readers.into_iter().map(distlock::LockGuard::release)).await.unwrap();
+    writer.await.unwrap().unwrap();
+}
+
+/// The batch reads the holders, and then waits for the row. It may give up and be repeated, which has the same outcome.
+#[tokio::test]
+async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
+    let database = Database::create().await;
+    let (store, operator) = (locks(&database.url()).await.store(), client(&database.url()).await);
+    assert_eq!(winners(&*store, "k", &[Permits(3)]).await, 1);
+    let grant = "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 3, 600000, '{}', false, 0)";
+    operator.batch_execute(grant).await.unwrap();
+    let acquire = async |key, token| {
+        let mut lock = Lock::new(key, token, 10 * LONG);
+        (lock.mode, lock.timeout) = (Permits(3), LONG);
+        drop(store.acquire(&[lock]).await);
+    };
+    let commit = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        operator.batch_execute("COMMIT").await.unwrap();
+    };
+    tokio::join!(biased; acquire("first", "a"), acquire("k", "b"), acquire("k", "c"), commit);
+    assert!(number(&database, "SELECT count(*) FROM distlock_callers WHERE key = 'k'").await <= 3);
 }
 
 #[tokio::test]

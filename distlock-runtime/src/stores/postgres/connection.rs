@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
 use super::errors::explain;
-use super::limits::{Backend, Limits, for_stalled_client, terminate};
+use super::limits::{Backend, Limits, settings, terminate};
 use super::queries::{COUNT, Query};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
@@ -101,8 +101,7 @@ impl Connection {
         check(&row, address, is_direct)?;
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4)).ok().filter(|time| !time.is_zero());
         if is_direct {
-            let settings =
-                format!("SET default_transaction_isolation = 'read committed'; {}", for_stalled_client("SESSION"));
+            let settings = format!("SET default_transaction_isolation = 'read committed'; {}", settings("SESSION"));
             join(connection.client.batch_execute(&settings), connection.terminate_abandoned())
                 .await
                 .0
@@ -165,7 +164,7 @@ impl Connection {
         let rows = async {
             let Some(session) = &self.session else {
                 let set = limits.commands("LOCAL", self.statement_timeout);
-                let begin = format!("BEGIN; {set}; {}", for_stalled_client("LOCAL"));
+                let begin = format!("BEGIN; {set}; {}", settings("LOCAL"));
                 let commit = self.client.batch_execute("COMMIT");
                 let (started, rows, committed) =
                     join3(self.client.batch_execute(&begin), self.send(query, values), commit).await;

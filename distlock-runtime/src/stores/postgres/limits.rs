@@ -39,10 +39,12 @@ impl Limits {
     }
 }
 
-/// The commands that end the transaction of a paused or partitioned client.
-pub(super) fn for_stalled_client(scope: &str) -> String {
+/// The settings of every statement. The timeouts end the transaction of a paused or partitioned client. With `enable_seqscan = off`, a plan
+/// that was made for a small table stays quick when that grows. A scan that can't be avoided then seems so costly that `jit` would compile it.
+pub(super) fn settings(scope: &str) -> String {
     format!(
-        "SET {scope} tcp_user_timeout = {STALLED_CLIENT}; SET {scope} idle_in_transaction_session_timeout = {STALLED_CLIENT}"
+        "SET {scope} tcp_user_timeout = {STALLED_CLIENT}; SET {scope} idle_in_transaction_session_timeout = {STALLED_CLIENT}; \
+         SET {scope} enable_seqscan = off; SET {scope} jit = off"
     )
 }
 

@@ -15,7 +15,7 @@ const FLAG: Type = Type::BOOL;
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
 
 /// How many queries a connection prepares.
-pub(super) const COUNT: usize = 16;
+pub(super) const COUNT: usize = 18;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.
@@ -72,6 +72,7 @@ pub(super) struct Queries {
     pub(super) release: Query,
     /// The same with a result. It has batches of its own, since only these wait for the disk.
     pub(super) release_saving: Query,
+    pub(super) release_share: Query,
     pub(super) release_several: Query,
     pub(super) fence: Query,
     pub(super) result: Query,
@@ -95,12 +96,13 @@ impl Queries {
              FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
             release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
         );
-        let [acquire, ask, release, release_saving, download] = batched(&mut query);
+        let [acquire, ask, release, release_saving, release_share, download] = batched(&mut query);
         Queries {
             acquire,
             ask,
             release,
             release_saving: release_saving.saving(),
+            release_share,
             download,
             renew: query(include_str!("sql/renew.sql"), &[TEXTS, TEXTS, NUMBERS, FLAG]),
             renew_saving: query(
@@ -131,7 +133,7 @@ impl Queries {
 }
 
 /// The queries that have group commit.
-fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 5] {
+fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 6] {
     let mut with_batch = |sql: &str, types, batched: &str, columns: &str| {
         let members = include_str!("sql/batch.sql").replace("(<columns>)", &format!("({columns})"));
         let batched = with_answer(batched, "$2").replace("<members>", &format!("\n{members}"));
@@ -148,23 +150,28 @@ fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 5] 
         "SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)",
         ASK,
         include_str!("sql/batch_ask.sql"),
-        "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint",
+        "keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, \
+         is_plain_share boolean",
     );
-    let [release, release_saving] = [(); 2].map(|()| {
-        with_batch(
-            &format!("SELECT {}", release("$1", "$2", "$3, $4", "$5")),
-            &[TEXT, TEXT, TEXT, NUMBER, FLAG],
-            &format!("SELECT {}, ordinality FROM (<members>) m", release("key", "token", "result, keep", "in_doubt")),
-            "key text, token text, result text, keep bigint, in_doubt boolean",
-        )
-    });
+    let (of_one, of_member) =
+        (release("$1", "$2", "$3, $4", "$5"), release("key", "token", "result, keep", "in_doubt"));
+    let each = "SELECT <release>, ordinality FROM (<members>) m";
+    let [release, release_saving, release_share] =
+        [each, each, include_str!("sql/batch_release_shares.sql")].map(|batched| {
+            with_batch(
+                &format!("SELECT {of_one}"),
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
+                &batched.replace("<release>", &of_member),
+                "key text, token text, result text, keep bigint, in_doubt boolean",
+            )
+        });
     let download = with_batch(
         "SELECT public.distlock_result($1) AS result",
         &[TEXT],
         "SELECT public.distlock_result(key) AS result, ordinality FROM (<members>) m",
         "key text",
     );
-    [acquire, ask, release, release_saving, download]
+    [acquire, ask, release, release_saving, release_share, download]
 }
 
 /// Releases a lock, revoked or not. `result` also says for how long to keep that.

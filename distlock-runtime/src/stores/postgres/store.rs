@@ -130,10 +130,12 @@ impl PostgresStore {
         let (owner, mode, ttl, patience) =
             (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl), millis(patience));
         let values: [&(dyn ToSql + Sync); 8] = [&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
+        // A batch grants these together. It makes no fencing token for them, and looks for no result.
+        let is_plain_share = locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
             json!({
                 "keys": keys, "tokens": tokens, "owner": owner, "mode": mode, "ttl": ttl,
-                "idempotent": idempotent, "waits": waits, "patience": patience,
+                "idempotent": idempotent, "waits": waits, "patience": patience, "is_plain_share": is_plain_share,
             })
         };
         let polls = waits && !self.waiters.wakeups.may_come();

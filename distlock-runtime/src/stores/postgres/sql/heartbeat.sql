@@ -11,9 +11,8 @@ WITH kept AS (
         SELECT waiter.ctid FROM unnest($1, $2) AS asked (key, token), LATERAL (
             SELECT w.ctid FROM public.distlock_callers w
             WHERE w.key = asked.key AND w.token = asked.token AND w.state = 'waits' FOR UPDATE SKIP LOCKED) waiter))
-        -- A crash may lose a heartbeat. The other settings are those that `distlock_refusal` expects of its callers.
-        AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('enable_seqscan', 'off', true)
-            || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
+        -- A crash may lose a heartbeat. `distlock_refusal` expects the plan mode of its callers.
+        AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
     RETURNING c.key, c.token, c.mode
 )
 SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder,

@@ -103,7 +103,11 @@ impl PostgresStore {
             let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
             let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
             let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
-            let query = if result.is_some() { &self.queries.release_saving } else { &self.queries.release };
+            let query = match result {
+                Some(_) => &self.queries.release_saving,
+                None if lock.mode.is_shared() => &self.queries.release_share,
+                None => &self.queries.release,
+            };
             let rows = self.pools.query_once(query, &values, member, time).await?;
             return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
         }
