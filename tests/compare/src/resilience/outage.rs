@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use distlock::LockError;
+use futures_util::future::join_all;
 use harness::daemon::Daemon;
 use tokio::time::sleep;
 use tracing::level_filters::LevelFilter;
@@ -15,10 +16,13 @@ use super::service::{Store, lock_only, open_loop, pay_any, seconds};
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "outage",
     title: "An outage of 10 s",
-    about: "1,000 calls a second on distinct keys, each with 50 ms of work, for 28 s. After 3 s, the server is frozen or killed. A call is bad if it \
+    about: "Calls arrive on distinct keys, each with 50 ms of work, for 28 s. After 3 s, the server is frozen or killed. A call is bad if it \
             fails or takes a second. Log lines are those from INFO up. etcd and ZooKeeper have three servers, and all are hit; they are back when all serve again. \
-            ZooKeeper gets 250 calls a second: three new JVMs on two cores don't bear 1,000. Kubernetes gets 100 without `idempotent`, and its API server is hit.",
+            Kubernetes gets calls without `idempotent`, and its API server is hit.\n\n\
+            Three JVMs on two cores may not bear 1,000 calls a second. So ZooKeeper's load rises by a quarter every 5 s, from 250 up to 1,000, \
+            until a call is bad. It then gets the last load that it bore, for 60 s.",
     columns: &[
+        "calls/s",
         "last bad call, s after the return",
         "bad calls from 2 s after it",
         "slowest call from then on, ms",
@@ -59,32 +63,29 @@ struct Call {
     took: Duration,
 }
 
+impl Call {
+    fn is_bad(&self) -> bool {
+        self.error.is_some() || self.took >= seconds(1)
+    }
+}
+
 async fn run(case: &str) -> String {
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(LevelFilter::INFO).with(CountLines))
         .unwrap();
     let store = Store::start(case).await;
     store.connect().await.install().unwrap();
-    let (mut tasks, mut calls) = (Vec::new(), Vec::new());
-    let rate = match store {
-        Store::Kubernetes(_) => 100.0,
-        Store::ZooKeeper(_) => 250.0,
-        _ => 1_000.0,
+    let (rate, time) = match store {
+        Store::Kubernetes(_) => (100.0, seconds(28)),
+        Store::ZooKeeper(_) => (borne_rate(&store).await, seconds(60)),
+        _ => (1_000.0, seconds(28)),
     };
-    let (is_lease, work) = (matches!(store, Store::Kubernetes(_)), Duration::from_millis(50));
-    let call = |due: Instant| async move {
-        let outcome = if is_lease { lock_only(fastrand::u64(..), work).await } else { pay_any(work).await };
-        Call { due, error: outcome.err(), took: due.elapsed() }
-    };
-    let load = open_loop(rate, seconds(28), |due| tasks.push(tokio::spawn(call(due))));
-    let ((), back) = tokio::join!(load, outage(&store, case.ends_with("frozen")));
-    for task in tasks {
-        calls.push(task.await.unwrap());
-    }
-    let is_bad = |call: &&Call| call.error.is_some() || call.took >= seconds(1);
+    LOG_LINES.store(0, Ordering::Relaxed);
+    let (calls, back) = tokio::join!(load(&store, rate, time), outage(&store, case.ends_with("frozen")));
+    let is_bad = |call: &&Call| call.is_bad();
     let later = || calls.iter().filter(|call| call.due >= back + seconds(2));
     let errors = || calls.iter().filter_map(|call| call.error.as_ref());
     format!(
-        "{:.2} | {} | {} | {} | {} | {}",
+        "{rate:.0} | {:.2} | {} | {} | {} | {} | {}",
         calls.iter().rfind(is_bad).map_or(0.0, |call| call.due.saturating_duration_since(back).as_secs_f64()),
         later().filter(is_bad).count(),
         later().map(|call| call.took).max().unwrap().as_millis(),
@@ -92,6 +93,32 @@ async fn run(case: &str) -> String {
         errors().filter(|error| error.is_busy()).count(),
         LOG_LINES.load(Ordering::Relaxed),
     )
+}
+
+async fn load(store: &Store, rate: f64, time: Duration) -> Vec<Call> {
+    let (is_lease, work) = (matches!(store, Store::Kubernetes(_)), Duration::from_millis(50));
+    let call = |due: Instant| async move {
+        let outcome = if is_lease { lock_only(fastrand::u64(..), work).await } else { pay_any(work).await };
+        Call { due, error: outcome.err(), took: due.elapsed() }
+    };
+    let mut tasks = Vec::new();
+    open_loop(rate, time, |due| tasks.push(tokio::spawn(call(due)))).await;
+    join_all(tasks).await.into_iter().map(Result::unwrap).collect()
+}
+
+/// The highest rate at which no call is bad.
+async fn borne_rate(store: &Store) -> f64 {
+    let mut rate = 250.0_f64;
+    // The JVMs compile their code first.
+    load(store, rate, seconds(10)).await;
+    while rate < 1_000.0 {
+        let next = (1.25 * rate).min(1_000.0);
+        if load(store, next, seconds(5)).await.iter().any(Call::is_bad) {
+            break;
+        }
+        rate = next;
+    }
+    rate
 }
 
 /// Returns when the server was back.
