@@ -100,7 +100,7 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
     eventually("the writer to wait", async || number(&database, waiters).await == 1).await;
     assert_eq!(winners(&*locks.store(), "k", &[Read; 3]).await, 0);
     try_join_all(readers.into_iter().map(distlock::LockGuard::release)).await.unwrap();
-    writer.await.unwrap().unwrap();
+    writer.await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// The batch reads the holders, and then waits for the row. It may give up and be repeated, which has the same outcome.
