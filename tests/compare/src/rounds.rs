@@ -46,9 +46,14 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
     child.ask(&format!("calls {tasks} 1"))?;
     child.calls = 1;
     loop {
-        let begin = Instant::now();
-        child.ask(&format!("calls {tasks} {}", child.calls))?;
-        if let Some(enough) = enough(child.calls, begin.elapsed(), round) {
+        // One try may be slow by chance, as when it opens a connection. The rounds would then have a few cold calls.
+        let mut took = Duration::MAX;
+        for _ in 0..2 {
+            let begin = Instant::now();
+            child.ask(&format!("calls {tasks} {}", child.calls))?;
+            took = took.min(begin.elapsed());
+        }
+        if let Some(enough) = enough(child.calls, took, round) {
             child.calls = enough;
             return Ok(());
         }
