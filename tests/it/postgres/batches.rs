@@ -103,6 +103,20 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
     writer.await.unwrap().unwrap().release().await.unwrap();
 }
 
+#[tokio::test]
+async fn a_batch_of_releases_leaves_the_share_that_a_transaction_holds() {
+    let database = Database::create().await;
+    let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
+    let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
+    let readers = try_join_all(["first", "k", "k"].map(read)).await.unwrap();
+    let pair = format!(r#"[["k", "{}"]]"#, readers[2].lease().token());
+    operator.batch_execute(&format!("BEGIN; SELECT distlock_hold('{pair}')")).await.unwrap();
+    try_join_all(readers.into_iter().map(distlock::LockGuard::release)).await.unwrap();
+    assert!(cycle(&locks, "k").await.unwrap_err().is_busy());
+    operator.batch_execute("COMMIT").await.unwrap();
+    eventually("the writer to get the lock", async || cycle(&locks, "k").await.is_ok()).await;
+}
+
 /// The batch reads the holders, and then waits for the row. It may give up and be repeated, which has the same outcome.
 #[tokio::test]
 async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
