@@ -91,15 +91,12 @@ fn all_stores(sample: &str) -> Result<(), String> {
     in_order(BUILD)?;
     // This is one call of cargo, because a second one would wait for the build folder while clippy has it.
     let tests = format!("{sample} {}", cargo!(test "--quiet --no-fail-fast --tests --"));
-    let foreground = || {
-        in_order(&[("tests", &skip_missing(tests, STORES))])?;
-        // More at once would starve each other on two cores. etcd, ZooKeeper and Kubernetes each need most of one.
-        random_faults(REDIS_TOPOLOGIES)?;
-        random_faults(&["postgres", "mysql", "file"])?;
-        let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
-        stores.try_for_each(|store| random_faults(&[store]))
-    };
-    side_by_side(foreground, BACKGROUND)?;
+    side_by_side(|| in_order(&[("tests", &skip_missing(tests, STORES))]), BACKGROUND)?;
+    // Their leases last 800 ms, so no compiler runs beside them. More at once would starve each other on two cores.
+    random_faults(REDIS_TOPOLOGIES)?;
+    random_faults(&["postgres", "mysql", "file"])?;
+    let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
+    stores.try_for_each(|store| random_faults(&[store]))?;
     report_missing(STORES);
     Ok(())
 }

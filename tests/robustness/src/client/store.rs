@@ -107,6 +107,13 @@ impl ClientStore {
         }
     }
 
+    /// A result that its release couldn't save is saved by a renewal, and the lock stays until then. So that is part of the release.
+    fn note_if_slow(&self, lock: &Lock<'_>, began: u64) {
+        if now() - began > nanos(SLOW) {
+            self.journal.note(&self.client, &format!("slow {} {began}", lock.token));
+        }
+    }
+
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
         if is_held && lock.save.is_some() {
             self.journal.note(&self.client, &format!("saved {} {}", lock.key, lock.token));
@@ -145,8 +152,12 @@ impl Store for ClientStore {
         let ignores_errors = self.has(Plant::RenewalErrorIgnored).is_some();
         Box::pin(async move {
             self.save_without_check(locks).await;
+            let began = now();
             let answer = |index: usize, renewed: Result<_, _>| {
                 self.note(&locks[index], matches!(renewed, Ok(Renewed::Extended)));
+                if locks[index].save.is_some() {
+                    self.note_if_slow(&locks[index], began);
+                }
                 answer(index, if ignores_errors { Ok(renewed.unwrap_or(Renewed::Extended)) } else { renewed });
             };
             self.store.renew(&self.all_asked(locks), &answer).await;
@@ -165,9 +176,7 @@ impl Store for ClientStore {
             let began = now();
             let answer = |index: usize, released: Result<Released, _>| {
                 self.note(&locks[index], matches!(released, Ok(Released { held: true, .. })));
-                if now() - began > nanos(SLOW) {
-                    self.journal.note(&self.client, &format!("slow {} {began}", locks[index].token));
-                }
+                self.note_if_slow(&locks[index], began);
                 answer(index, released);
             };
             self.store.release(locks, &answer).await;
@@ -235,9 +244,10 @@ impl Store for ClientStore {
 mod tests {
     use distlock::MemoryStore;
     use distlock::store::Save;
+    use distlock::test_util::TestStore;
 
     use super::*;
-    use crate::history::{What, read};
+    use crate::history::{Event, What, read};
 
     /// Without these lines, the check of results would accept too much, and that of exclusion too little.
     #[tokio::test]
@@ -265,5 +275,22 @@ mod tests {
         ];
         let journaled = events.into_iter().map(|event| event.what);
         assert_eq!(journaled.filter(|what| !matches!(what, What::SlowRelease { .. })).collect::<Vec<_>>(), expected);
+    }
+
+    #[tokio::test]
+    async fn a_slow_save_counts_as_a_slow_release_and_a_slow_renewal_does_not() {
+        let (file, slow) = (tempfile::NamedTempFile::new().unwrap(), TestStore::new());
+        slow.delay(2 * SLOW);
+        let journal = Journal::open(file.path());
+        let store = ClientStore { store: Arc::new(slow), journal, client: "1".to_owned(), planted: None };
+        let ttl = Duration::from_secs(600);
+        for (token, save) in [("renews", None), ("saves", Some(Save { result: "receipt", keep: ttl, late: false }))] {
+            let mut lock = Lock::new("order:1", token, ttl);
+            lock.save = save;
+            store.renew(&[lock], &|_, _| ()).await;
+        }
+
+        let events = read(&std::fs::read_to_string(file.path()).unwrap());
+        assert!(matches!(&events[..], [Event { what: What::SlowRelease { token, .. }, .. }] if token == "saves"));
     }
 }
