@@ -117,6 +117,37 @@ async fn a_batch_of_releases_leaves_the_share_that_a_transaction_holds() {
     eventually("the writer to get the lock", async || cycle(&locks, "k").await.is_ok()).await;
 }
 
+#[tokio::test]
+async fn a_batch_of_releases_frees_only_what_is_held() {
+    let database = Database::create().await;
+    let store = locks(&database.url()).await.store();
+    let all = ["first", "ours", "taken", "expired", "waited", "revoked"].map(|key| {
+        let mut lock = Lock::new(key, "t", 10 * LONG);
+        lock.timeout = LONG;
+        lock
+    });
+    assert!(matches!(store.acquire(&all).await.unwrap(), Acquired::Granted(_)));
+    for (key, change) in [
+        ("taken", "token = 'other'"),
+        ("expired", "expires = now() - interval '1 s'"),
+        ("waited", "has_callers = true"),
+        ("revoked", "token = 't.revoked'"),
+    ] {
+        database.run(&format!("UPDATE distlock_locks SET {change} WHERE key = '{key}'")).await;
+    }
+    let release = async |lock| {
+        let held = Mutex::new(None);
+        store.release(&[lock], &|_, released| *held.lock().unwrap() = Some(released.unwrap().held)).await;
+        held.into_inner().unwrap().unwrap()
+    };
+    assert_eq!(join_all(all.map(release)).await, [true, true, false, false, true, true]);
+    let transactions = "SELECT count(DISTINCT xmin::text) FROM distlock_locks WHERE key IN ('ours', 'waited')";
+    assert_eq!(number(&database, transactions).await, 1, "the members of a batch that fails are sent alone");
+    // A release that has looked for waiters clears `has_callers`.
+    let left = database.query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers").await;
+    assert_eq!(left, [[Some("taken".to_owned())]]);
+}
+
 /// The batch reads the holders, and then waits for the row. It may give up and be repeated, which has the same outcome.
 #[tokio::test]
 async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {

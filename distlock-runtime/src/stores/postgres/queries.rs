@@ -157,7 +157,7 @@ fn batched(mut query: impl FnMut(&str, &'static [Type]) -> Query) -> [Query; 6] 
         (release("$1", "$2", "$3, $4", "$5"), release("key", "token", "result, keep", "in_doubt"));
     let each = "SELECT <release>, ordinality FROM (<members>) m";
     let [release, release_saving, release_share] =
-        [each, each, include_str!("sql/batch_release_shares.sql")].map(|batched| {
+        [include_str!("sql/batch_release.sql"), each, include_str!("sql/batch_release_shares.sql")].map(|batched| {
             with_batch(
                 &format!("SELECT {of_one}"),
                 &[TEXT, TEXT, TEXT, NUMBER, FLAG],

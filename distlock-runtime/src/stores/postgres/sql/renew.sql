@@ -4,6 +4,6 @@ SELECT index FROM renewed
 UNION ALL
 SELECT -asked.index FROM unnest($1, $2) WITH ORDINALITY asked (key, token, index)
 WHERE CASE WHEN asked.index IN (SELECT index FROM renewed) THEN false
-    -- These are the settings that `distlock_is_held` expects of its callers.
-    WHEN set_config('enable_seqscan', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true) IS NOT NULL
+    -- `distlock_is_held` expects the plan mode of its callers.
+    WHEN set_config('plan_cache_mode', 'force_generic_plan', true) IS NOT NULL
     THEN public.distlock_is_held(asked.key, asked.token || '.revoked') END
