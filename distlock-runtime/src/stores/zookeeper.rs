@@ -4,6 +4,7 @@ mod service;
 mod operator;
 mod nodes;
 mod results;
+mod batches;
 mod session;
 mod connect;
 mod liveness;

@@ -1,3 +1,5 @@
+mod batches;
+
 use std::future::pending;
 
 use distlock::LostReason;

@@ -10,7 +10,7 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
     let text = format!("{name}: {error}");
     match error {
         // The crate says so of the requests whose connection was closed along with its runtime.
-        Error::UnexpectedError(why) if why.starts_with("BUG") => {
+        Error::UnexpectedError(why) if why.starts_with("BUG") || why.starts_with("expect error state") => {
             return StoreError::interrupted(format!("the connection to {name} was closed"));
         }
         Error::NoAuth => StoreError::permanent(format!(

@@ -3,10 +3,12 @@
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Stat};
 
+use super::batches::Operation::{Create, Delete, SetData};
+use super::batches::Written;
 use super::layout::{Layout, parent_data};
 use super::results;
 use super::session::Session;
-use crate::store::Lock;
+use crate::store::{Lock, SHORT_RESULT};
 use crate::stores::coordination::{Container, Entry, Node, View};
 
 /// How often a write is repeated in another form: with or without a parent, a folder or an earlier result.
@@ -83,15 +85,12 @@ impl Nodes<'_> {
 
     /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
     pub(super) async fn create_first(&self, entry: &Entry) -> Result<Option<Node>, Error> {
-        let (session, mut writer) = (self.session, self.session.client.new_multi_writer());
-        let key = self.lock.key;
-        writer.add_create(&self.layout.parent(key), parent_data(key), &session.options(CreateMode::Container))?;
-        writer.add_create(
-            &self.layout.new_node(self.lock.key),
-            entry.encode().as_bytes(),
-            &session.options(CreateMode::EphemeralSequential),
-        )?;
-        match writer.commit().await.as_deref() {
+        let (session, key) = (self.session, self.lock.key);
+        let operations = vec![
+            Create(self.layout.parent(key), parent_data(key).to_vec(), session.options(CreateMode::Container)),
+            Create(self.layout.new_node(key), entry.encode().into(), session.options(CreateMode::EphemeralSequential)),
+        ];
+        match session.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
             Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
                 session.wrote(stat);
@@ -134,7 +133,7 @@ impl Nodes<'_> {
         let leaves_container = node.owns_container && entry.is_none();
         let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
         for _ in 0..FORMS {
-            match self.commit_change(node, entry, has_result, deletes_parent)?.await {
+            match self.commit_change(node, entry, has_result, deletes_parent).await {
                 Ok(answers) => {
                     if leaves_container && !deletes_parent {
                         self.delete_parent_if_empty();
@@ -169,37 +168,35 @@ impl Nodes<'_> {
         });
     }
 
-    fn commit_change(
+    async fn commit_change(
         &self,
         node: &Node,
         entry: Option<&Entry>,
         has_result: bool,
         deletes_parent: bool,
-    ) -> Result<impl Future<Output = Result<Vec<MultiWriteResult>, zookeeper_client::MultiWriteError>>, Error> {
-        let mut writer = self.session.client.new_multi_writer();
+    ) -> Written {
+        let (session, key) = (self.session, self.lock.key);
         let version = Some(node.version.parse().map_err(|_| unexpected())?);
-        match entry {
-            Some(entry) => writer.add_set_data(&node.name, entry.encode().as_bytes(), version)?,
-            None => writer.add_delete(&node.name, version)?,
-        }
+        let mut operations = vec![match entry {
+            Some(entry) => SetData(node.name.clone(), entry.encode().into(), version),
+            None => Delete(node.name.clone(), version),
+        }];
         if let Some(save) = &self.lock.save {
-            let (path, data) = (self.layout.result(self.lock.key).1, results::encode(save));
-            if has_result {
-                writer.add_set_data(&path, &data, None)?;
-            } else {
-                writer.add_create(&path, &data, &self.session.options(CreateMode::Persistent))?;
-            }
+            let (path, data) = (self.layout.result(key).1, results::encode(save));
+            let persistent = || session.options(CreateMode::Persistent);
+            operations.push(if has_result { SetData(path, data, None) } else { Create(path, data, persistent()) });
             if entry.is_some() {
                 // A deletion wakes the waiters. Nobody ever sees this znode.
-                let signal = self.layout.new_node(self.lock.key);
-                writer.add_create(&signal, &[], &self.session.options(CreateMode::Persistent))?;
-                writer.add_delete(&signal, None)?;
+                let signal = self.layout.new_node(key);
+                operations.extend([Create(signal.clone(), Vec::new(), persistent()), Delete(signal, None)]);
             }
         }
-        if deletes_parent {
-            writer.add_delete(&self.layout.parent(self.lock.key), Some(0))?;
+        operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
+        if entry.is_none() && self.lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
+            session.write_in_batch(operations).await
+        } else {
+            session.write_alone(&operations).await
         }
-        Ok(writer.commit())
     }
 
     fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {

@@ -1,5 +1,6 @@
 //! A session on one connection.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
@@ -8,6 +9,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, Error, Stat};
 
+use super::batches::Batches;
 use super::errors::EPHEMERAL_ON_LOCAL_SESSION;
 use super::layout::Layout;
 use super::liveness::{HEARTBEAT, Liveness, MARGIN};
@@ -22,6 +24,7 @@ const MOST_HEARTBEATS: usize = 8;
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) runtime: Handle,
+    pub(super) batches: Arc<Batches>,
     has_login: bool,
     liveness: Mutex<Liveness>,
     /// The leader's time of the last write, in milliseconds, and when that was answered.
@@ -37,7 +40,8 @@ impl Session {
         layout: &Layout,
     ) -> Result<Session, Error> {
         let liveness = Mutex::new(Liveness::new(connect_sent, client.session_timeout()));
-        let session = Session { client, runtime: Handle::current(), has_login, liveness, clock: Mutex::default() };
+        let (batches, clock) = Default::default();
+        let session = Session { client, runtime: Handle::current(), batches, has_login, liveness, clock };
         let (client, results) = (&session.client, layout.results());
         let write = || join(client.set_data(&results, &[], None), session.try_ephemeral(&results));
         let (written, tried) = match write().await {
