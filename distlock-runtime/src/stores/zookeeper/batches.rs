@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use zookeeper_client::{
     Client, CreateOptions, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter, Stat,
 };
 
-use super::session::Session;
 use crate::gauge::Gauge;
 use crate::sync::Mutex;
 
@@ -34,8 +34,10 @@ pub(super) enum Operation {
     Delete(String, Option<i32>),
 }
 
-#[derive(Default)]
 pub(super) struct Batches {
+    client: Client,
+    /// That of the connection's thread.
+    runtime: Handle,
     /// Unless it is empty, a task is about to send it.
     unsent: Mutex<Unsent>,
     turn: tokio::sync::Mutex<()>,
@@ -72,24 +74,29 @@ impl Drop for Caller<'_> {
     }
 }
 
-impl Session {
+impl Batches {
+    pub(super) fn new(client: Client, runtime: Handle) -> Arc<Batches> {
+        let (unsent, turn, lookups) = Default::default();
+        Arc::new(Batches { client, runtime, unsent, turn, lookups })
+    }
+
     pub(super) async fn write_alone(&self, operations: &[Operation]) -> Written {
         multi(&self.client, operations.iter())?.commit().await
     }
 
     /// Members of a batch have the same zxid. So this isn't for a write from which two holders of one key would get their fencing tokens.
-    pub(super) async fn write_in_batch(&self, operations: Vec<Operation>) -> Written {
+    pub(super) async fn write_in_batch(self: &Arc<Self>, operations: Vec<Operation>) -> Written {
         let (sender, answer) = oneshot::channel();
-        let mut caller = Caller { answer, batches: &self.batches };
+        let mut caller = Caller { answer, batches: self };
         self.enqueue(|unsent| unsent.writes.push(Member { operations, caller: sender }));
         let Ok(written) = (&mut caller.answer).await else { return pending().await };
         written
     }
 
     /// Looks up a znode that is usually missing.
-    pub(super) async fn look_up(&self, path: &str) -> Result<Option<Stat>, Error> {
-        let _counted = self.batches.lookups.count();
-        if self.batches.lookups.get() > FEW_LOOKUPS {
+    pub(super) async fn look_up(self: &Arc<Self>, path: &str) -> Result<Option<Stat>, Error> {
+        let _counted = self.lookups.count();
+        if self.lookups.get() > FEW_LOOKUPS {
             let (is_missing, answer) = oneshot::channel();
             self.enqueue(|unsent| unsent.lookups.push(Lookup { path: path.to_owned(), is_missing }));
             if answer.await.is_ok() {
@@ -100,32 +107,31 @@ impl Session {
     }
 
     /// If the connection ends, no answer may come. The caller has to watch for that.
-    fn enqueue(&self, add: impl FnOnce(&mut Unsent)) {
-        let mut unsent = self.batches.unsent.lock();
+    fn enqueue(self: &Arc<Self>, add: impl FnOnce(&mut Unsent)) {
+        let mut unsent = self.unsent.lock();
         let is_first = unsent.writes.is_empty() && unsent.lookups.is_empty();
         add(&mut unsent);
         drop(unsent);
         if is_first {
-            self.runtime.spawn(self.batches.clone().send(self.client.clone()));
+            self.runtime.spawn(self.clone().send());
         }
     }
-}
 
-impl Batches {
     /// This also repeats the writes that were rolled back. So a release goes through although its caller's runtime is blocked.
-    async fn send(self: Arc<Self>, client: Client) {
+    async fn send(self: Arc<Self>) {
         let _turn = timeout(PATIENCE, self.turn.lock()).await;
         let sent = {
             let mut unsent = self.unsent.lock();
             let Unsent { writes, lookups } = std::mem::take(&mut *unsent);
             // The lookups go first, since a server answers a read only after the writes before it.
-            let lookups = chunks(lookups.into_iter(), MOST_MEMBERS).filter_map(|batch| send_lookups(&client, batch));
-            join(join_all(lookups), send_writes(&client, writes, MOST_MEMBERS))
+            let lookups =
+                chunks(lookups.into_iter(), MOST_MEMBERS).filter_map(|batch| send_lookups(&self.client, batch));
+            join(join_all(lookups), send_writes(&self.client, writes, MOST_MEMBERS))
         };
         let rolled_back = sent.await.1.into_iter().flatten().collect();
         let sent_again = {
             let _unsent = self.unsent.lock();
-            send_writes(&client, rolled_back, 1)
+            send_writes(&self.client, rolled_back, 1)
         };
         sent_again.await;
     }

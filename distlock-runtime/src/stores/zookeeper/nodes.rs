@@ -90,7 +90,7 @@ impl Nodes<'_> {
             Create(self.layout.parent(key), parent_data(key).to_vec(), session.options(CreateMode::Container)),
             Create(self.layout.new_node(key), entry.encode().into(), session.options(CreateMode::EphemeralSequential)),
         ];
-        match session.write_in_batch(operations).await.as_deref() {
+        match session.batches.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
             Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
                 session.wrote(stat);
@@ -193,9 +193,9 @@ impl Nodes<'_> {
         }
         operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
         if entry.is_none() && self.lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
-            session.write_in_batch(operations).await
+            session.batches.write_in_batch(operations).await
         } else {
-            session.write_alone(&operations).await
+            session.batches.write_alone(&operations).await
         }
     }
 

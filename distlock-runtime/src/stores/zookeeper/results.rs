@@ -28,7 +28,7 @@ fn split(text: &str) -> Option<(Duration, &str)> {
 }
 
 pub(super) async fn length(session: &Session, path: &str) -> Result<Option<usize>, Error> {
-    Ok(session.look_up(path).await?.map(|stat| stat.data_length.unsigned_abs() as usize))
+    Ok(session.batches.look_up(path).await?.map(|stat| stat.data_length.unsigned_abs() as usize))
 }
 
 /// Returns the result unless its time is over, and when that will be.

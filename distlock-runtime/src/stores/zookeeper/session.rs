@@ -40,8 +40,9 @@ impl Session {
         layout: &Layout,
     ) -> Result<Session, Error> {
         let liveness = Mutex::new(Liveness::new(connect_sent, client.session_timeout()));
-        let (batches, clock) = Default::default();
-        let session = Session { client, runtime: Handle::current(), batches, has_login, liveness, clock };
+        let batches = Batches::new(client.clone(), Handle::current());
+        let session =
+            Session { client, runtime: Handle::current(), batches, has_login, liveness, clock: Mutex::default() };
         let (client, results) = (&session.client, layout.results());
         let write = || join(client.set_data(&results, &[], None), session.try_ephemeral(&results));
         let (written, tried) = match write().await {
