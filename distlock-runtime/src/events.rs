@@ -141,8 +141,22 @@ impl Reporter<'_> {
     }
 
     /// The store has kept refusing a result.
-    pub(crate) fn saving_refused(self, error: &StoreError, consequence: &str) {
-        self.not_saved(&format!("{}; {consequence}", self.text(error)));
+    pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
+        if has_tombstone {
+            self.result_unusable(&self.text(error));
+        } else {
+            self.result_lost(&self.text(error));
+        }
+    }
+
+    /// The store knows that the work is done, but has no result to replay.
+    pub(crate) fn result_unusable(self, why: &str) {
+        self.not_saved(&format!("{why}; further calls get an error"));
+    }
+
+    /// The store doesn't know that the work is done.
+    pub(crate) fn result_lost(self, why: &str) {
+        self.not_saved(&format!("{why}; the next call runs the function again"));
     }
 
     /// A result couldn't be saved yet.
@@ -156,7 +170,7 @@ impl Reporter<'_> {
     }
 
     /// A result could not be saved, or not as it is.
-    pub(crate) fn not_saved(self, why: &str) {
+    fn not_saved(self, why: &str) {
         self.tell(Event::NotSaved(why));
         event!(error, self, "not saved", {}, "the result of the call can't be saved: {why}");
     }

@@ -32,7 +32,6 @@ use tokio::sync::{Notify, RwLock};
 use self::phase::{AtomicPhase, Phase};
 pub(crate) use self::release::{Outcome, release};
 pub(crate) use self::retention::Retention;
-pub(crate) use self::save::LOCK_WAS_LOST;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::TOMBSTONE;
 pub(crate) use self::timing::{Progress, deadline};
@@ -207,6 +206,11 @@ impl Lease {
                 Err(reason) => return reason,
             }
         }
+    }
+
+    /// Returns whether the store still has the locks of a lease that has ended, and that is renewed for its unsaved result.
+    pub(crate) fn is_kept_for_result(&self) -> bool {
+        self.progress().is_some_and(|progress| Time::now() < progress.end())
     }
 
     fn progress(&self) -> MutexGuard<'_, Option<Progress>> {

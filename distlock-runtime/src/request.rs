@@ -125,6 +125,8 @@ pub(crate) struct CallResult {
     pub(crate) keep: Duration,
     /// Whether the store has saved it, or refused that.
     pub(crate) is_settled: AtomicBool,
+    /// Whether the watchdog has saved it.
+    pub(crate) is_saved: AtomicBool,
 }
 
 /// The locks of a request as the store knows them: each key with a token.

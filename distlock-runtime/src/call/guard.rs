@@ -1,10 +1,11 @@
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, mem};
 
 use futures_util::FutureExt;
+use futures_util::future::select;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 
 use super::engine::{ActiveCall, Engine};
@@ -12,9 +13,10 @@ use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::clock::Time;
-use crate::lease::{LOCK_WAS_LOST, Lease, Progress, release};
+use crate::lease::{Lease, Outcome, Parked, Progress, release};
 use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult};
+use crate::store::StoreError;
 use crate::{FencingToken, LockError, LostReason, Release};
 
 /// Holds a lock until you release or drop the guard. Dropping it never blocks, and works on any thread and outside of a runtime.
@@ -44,6 +46,8 @@ pub struct LockGuard {
     is_reported: bool,
     /// What is saved when the lock is released.
     result: Option<Arc<CallResult>>,
+    /// The watchdog's copy of the result, while this call saves it.
+    backup: Option<Parked>,
     /// The front of the queue in which this call has waited. The next caller there can take over the lock.
     front: Option<(Front, HandOvers)>,
     /// What a nested call holds, so that others of the same function wait for it.
@@ -70,6 +74,7 @@ impl LockGuard {
             is_released: false,
             is_reported: false,
             result: None,
+            backup: None,
             front: None,
             nested_locks: Vec::new(),
             added: None,
@@ -119,8 +124,9 @@ impl LockGuard {
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
         self.result = result.zip(request.terms.idempotent).zip(request.result_key()).map(|((text, keep), key)| {
+            let [is_settled, is_saved] = [false; 2].map(AtomicBool::new);
             // Many may get it: all that wait in this process.
-            Arc::new(CallResult { key: key.clone(), text: text.into(), keep, is_settled: AtomicBool::new(false) })
+            Arc::new(CallResult { key: key.clone(), text: text.into(), keep, is_settled, is_saved })
         });
     }
 
@@ -168,18 +174,20 @@ impl LockGuard {
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
-        if self.lease.is_nested() || !self.lease.seal() {
+        let is_late = self.result.is_some() && !self.lease.is_held();
+        if is_late || self.lease.is_nested() || !self.lease.seal() {
             return self.leave(how).boxed().await;
         }
         match self.result.as_ref().map(|result| Lane::of_result(&result.text)) {
-            Some(lane @ Lane::Upload(_)) => self.release_in_turn(lane, how).boxed().await,
-            _ => self.release_in_store(how).await,
+            Some(lane @ Lane::Upload(_)) => self.release_in_turn(lane).boxed().await,
+            Some(_) => self.save_and_release().await,
+            None => self.release_in_store(how).await,
         }
     }
 
     /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, or in a shutdown, the result
     /// can't wait.
-    async fn release_in_turn(&mut self, lane: Lane, how: Release) -> Result<(), NotReleased> {
+    async fn release_in_turn(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
@@ -191,15 +199,12 @@ impl LockGuard {
                 break;
             }
         }
-        self.release_in_store(how).await
+        self.save_and_release().await
     }
 
-    /// Ends a call whose locks stay held, for an outer call or for work that retains them.
+    /// Ends a call whose locks stay held, for an outer call or for work that retains them, or whose locks are lost.
     async fn leave(&mut self, how: Release) -> Result<(), NotReleased> {
-        self.lease.check().map_err(|reason| self.lost(reason))?;
-        if let Some(result) = self.result.take() {
-            self.save_while_held(result).await;
-        }
+        self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
         match &mut self.added {
             Some(added) if added.lease.seal() => added.release_in_store(how).await,
@@ -207,11 +212,14 @@ impl LockGuard {
         }
     }
 
-    async fn save_while_held(&self, result: Arc<CallResult>) {
+    /// Has the watchdog save the result, if there is one. After the lock was lost, that succeeds unless another call has taken it.
+    async fn save_while_held(&mut self) {
+        let Some(result) = self.result.take() else { return };
         let engine = &self.call.engine;
-        let saving = engine.watchdog.save_while_held(&self.lease, result.clone());
-        if self.lease.is_nested() {
-            return saving.await;
+        let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
+        if self.lease.is_nested() && self.lease.is_held() {
+            select(saving, pin!(self.lease.lost())).await;
+            return;
         }
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
         let _ = engine.until(Time::now().saturating_add(self.lease.request().terms.command_timeout), saving).await;
@@ -222,38 +230,51 @@ impl LockGuard {
 
     async fn release_in_store(&mut self, how: Release) -> Result<(), NotReleased> {
         let progress = self.call.engine.watchdog.unwatch(&self.lease);
-        let begin = Time::now();
-        let remaining = self.lease.end().map_err(|reason| self.lost(reason))?;
+        let remaining = self.lease.end().map_err(NotReleased::Lost)?;
         if self.pass_on(progress, remaining) {
             return Ok(());
         }
-        // Without an answer, the call still ends before others can have the lock.
-        let timeout = self.lease.request().terms.command_timeout.min(remaining.mul_f64(0.9));
-        // A result has to be saved before its caller goes on.
+        let timeout = self.release_timeout(remaining);
         if how == Release::Background
-            && self.result.is_none()
             && let Some(parked) = self.call.engine.watchdog.park_released(self.lease.acquisition())
         {
             self.is_released = true;
             let call = self.call.engine.clone().enter_again();
             return release_in_background(call, self.lease.clone(), parked, timeout).await;
         }
-        if let Some((front, _)) = &self.front {
-            front.queue().expect_within(LONGEST_SILENCE);
-        }
-        // If there is no answer, the watchdog releases the lock again when this guard is dropped.
-        let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
-        self.is_released = answer.is_ok();
+        let answer = self.send_release(timeout).await;
+        report(&self.call.engine, &self.lease, answer)
+    }
+
+    /// Saves the result and releases the locks in one request.
+    ///
+    /// The caller's runtime may be blocked before it sends that, and the store may be slow. So the lease stays in the watchdog's schedule
+    /// until the result is saved, and the watchdog takes over if the answer is overdue.
+    async fn save_and_release(&mut self) -> Result<(), NotReleased> {
+        let remaining = self.lease.end().map_err(NotReleased::Lost)?;
+        let timeout = self.release_timeout(remaining);
+        self.backup =
+            self.call.engine.watchdog.park_result(&self.lease, self.acquisition(), timeout.min(remaining / 2));
+        let answer = self.send_release(timeout).await;
         let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
+        if answer.is_ok() {
+            self.call.engine.watchdog.unwatch(&self.lease);
+            let was_taken_over = self.backup.take().is_some_and(|backup| backup.take().is_none());
+            if was_taken_over && is_saved {
+                // The watchdog may have released the call's other keys, which then only seem to be lost.
+                self.publish_result();
+                return Ok(());
+            }
+        }
         match report(&self.call.engine, &self.lease, answer) {
             Err(NotReleased::Lost(reason)) => {
-                self.result.take_if(|_| is_saved);
-                Err(self.lost(reason))
+                if !is_saved {
+                    self.save_while_held().boxed().await;
+                }
+                Err(NotReleased::Lost(reason))
             }
-            // This process stood still, and others may have done the work meanwhile. If they haven't, the watchdog still saves the result.
-            Err(NotReleased::Failed(_)) if self.result.is_some() && Time::now() >= begin.saturating_add(remaining) => {
-                Err(NotReleased::Lost(LostReason::Expired))
-            }
+            // This process was paused, and others may have done the work meanwhile. If they haven't, the watchdog still saves the result.
+            Err(NotReleased::Failed(_)) if !self.is_result_safe() => Err(NotReleased::Lost(LostReason::Expired)),
             released => {
                 // The function has done its work, whenever its result is saved.
                 self.publish_result();
@@ -262,12 +283,26 @@ impl LockGuard {
         }
     }
 
-    /// The lock was lost before its release. Others may have done the work meanwhile, so its result isn't saved.
-    fn lost(&mut self, reason: LostReason) -> NotReleased {
-        if self.result.take().is_some() {
-            self.lease.acquisition().reporter().not_saved(LOCK_WAS_LOST);
+    /// Returns whether the result is saved, or its lock still keeps others from repeating the work.
+    fn is_result_safe(&self) -> bool {
+        // The watchdog notes the save before it stops the renewals, so this looks in the opposite order.
+        self.lease.is_kept_for_result()
+            || self.result.as_ref().is_some_and(|result| result.is_saved.load(Ordering::Acquire))
+    }
+
+    /// Without an answer, the call still ends before others can have the lock.
+    fn release_timeout(&self, remaining: Duration) -> Duration {
+        self.lease.request().terms.command_timeout.min(remaining.mul_f64(0.9))
+    }
+
+    async fn send_release(&mut self, timeout: Duration) -> Result<Outcome, StoreError> {
+        if let Some((front, _)) = &self.front {
+            front.queue().expect_within(LONGEST_SILENCE);
         }
-        NotReleased::Lost(reason)
+        // If there is no answer, the watchdog releases the lock again when this guard is dropped.
+        let answer = release(&*self.call.engine.store, &self.acquisition(), timeout).await;
+        self.is_released = answer.is_ok();
+        answer
     }
 
     /// Gives the result of an idempotent call to those of this process that wait for it.
@@ -313,6 +348,7 @@ impl LockGuard {
             is_released: self.is_released,
             is_reported: self.is_reported,
             result: self.result.take(),
+            backup: self.backup.take(),
             front: self.front.take(),
             nested_locks: mem::take(&mut self.nested_locks),
             added: self.added.take(),
@@ -328,6 +364,9 @@ impl Drop for LockGuard {
         }
         if self.is_released {
             let _ = self.lease.end();
+        } else if self.result.is_some() {
+            let _ = self.lease.end();
+            self.call.engine.watchdog.save_and_release(&self.lease, self.acquisition(), self.backup.take());
         } else {
             let progress = self.call.engine.watchdog.unwatch(&self.lease);
             // Also if the lock is gone: others of several may still be there, or a part of it on a minority of servers.

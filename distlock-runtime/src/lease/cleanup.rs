@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::leftover::{Leftover, Next};
 use super::release::release;
-use super::save::{LOCK_WAS_LOST, give_up, save};
+use super::save::{give_up, save};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
@@ -12,7 +12,7 @@ use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 use crate::task;
 
-const NOT_ACCEPTED: &str = "the store didn't accept it in time; the next call runs the function again";
+const NOT_ACCEPTED: &str = "the store didn't accept it in time";
 const NO_ANSWER: &str = "no answer within its ttl";
 
 /// The release of a leftover on its way. It counts until its outcome is known.
@@ -45,7 +45,7 @@ impl Releases {
         let is_reported = leftover.is_reported;
         if permit.is_none() && self.settle(Err(&StoreError::transient("the store is down"))) {
             match acquisition.result() {
-                Some(_) => acquisition.reporter().not_saved(NOT_ACCEPTED),
+                Some(_) => acquisition.reporter().result_lost(NOT_ACCEPTED),
                 None if is_reported => {}
                 None => acquisition.reporter().left_to_expire(NO_ANSWER),
             }
@@ -60,7 +60,7 @@ impl Releases {
         let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
         let subject = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let was_held = match save(store, &acquisition, leftover.is_late()).await {
+        let is_saved = match save(store, &acquisition).await {
             Ok(is_saved) => is_saved,
             Err(failed) if failed.is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now())) => {
                 give_up(store, &acquisition, &failed.error).await;
@@ -70,14 +70,18 @@ impl Releases {
                 self.shared.admission.breaker.record(&acquisition.request.keys, Some(&failed.error));
                 subject.saving_failed(&failed.error);
                 if self.settle(Err(&failed.error)) {
-                    subject.not_saved(NOT_ACCEPTED);
+                    subject.result_lost(NOT_ACCEPTED);
                 }
                 return ControlFlow::Break(());
             }
         };
+        result.is_saved.store(is_saved, Ordering::Release);
         result.is_settled.store(true, Ordering::Release);
-        if !was_held {
-            subject.not_saved(LOCK_WAS_LOST);
+        if let Some(lease) = leftover.lease.take() {
+            self.shared.lock().schedule.unwatch(&lease);
+        }
+        if !is_saved {
+            subject.result_lost("the lock was lost before, and another call has taken it");
         }
         let Some((retention, holder)) = leftover.holder.take() else {
             // A release that is repeated has nothing left to save.
@@ -86,7 +90,7 @@ impl Releases {
         };
         drop(retention);
         // The call may be gone.
-        let _ = holder.send(was_held);
+        let _ = holder.send(is_saved);
         self.settle(Ok(Released { held: true, settled: true }));
         ControlFlow::Break(())
     }
@@ -122,6 +126,9 @@ impl Releases {
             Next::LeftToExpire => Some(Box::new(leftover)),
             Next::At(at) => state.schedule.add(leftover, at).err(),
         };
+        if let Some(lease) = left.as_ref().and_then(|left| left.lease.as_ref()) {
+            state.schedule.unwatch(lease);
+        }
         drop(state);
         self.shared.wake.notify_one();
         self.shared.settled.notify_waiters();

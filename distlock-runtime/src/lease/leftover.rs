@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::Retention;
 use super::pending::PendingRelease;
+use super::{Lease, Retention};
 use crate::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
@@ -17,8 +17,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// Locks that a call has left in the store, or may have. If the call has a result, that is saved first.
 pub(super) struct Leftover {
     pub(super) acquisition: Acquisition,
-    /// Set if only the result is left, and a call still holds the locks. It learns whether they were held when the result was saved.
+    /// Set if only the result is left, and a call still holds the locks. It learns whether the result was saved.
     pub(super) holder: Option<(Option<Retention>, oneshot::Sender<bool>)>,
+    /// The lease of a call that has ended with a result. It is renewed until the result is saved or given up.
+    pub(super) lease: Option<Lease>,
     /// When the store first refused the result.
     refused_at: Option<Time>,
     /// Set if a call is releasing the locks in the background. It's dropped when they are free.
@@ -63,6 +65,7 @@ impl Leftover {
         Leftover {
             acquisition,
             holder: None,
+            lease: None,
             refused_at: None,
             pending: None,
             is_parked: false,
@@ -84,6 +87,11 @@ impl Leftover {
         Leftover { pending: Some(release), ..Leftover::new(acquisition) }
     }
 
+    /// The locks of a call that has ended, with its result.
+    pub(super) fn with_result(acquisition: Acquisition, lease: Lease) -> Leftover {
+        Leftover { lease: Some(lease), ..Leftover::new(acquisition) }
+    }
+
     /// The result of a call whose locks stay held.
     pub(super) fn while_held(
         acquisition: Acquisition,
@@ -98,11 +106,6 @@ impl Leftover {
         if self.streak == Streak::Unanswered(0) {
             self.streak = Streak::Unanswered(1);
         }
-    }
-
-    /// Whether the result may be saved also if the lock has ended since the function did.
-    pub(super) fn is_late(&self) -> bool {
-        self.holder.is_none() || self.streak != Streak::Unanswered(0)
     }
 
     /// Notes a refusal of the result. Other callers are kept out for one ttl from the first refusal, as after a crash.

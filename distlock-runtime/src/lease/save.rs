@@ -1,13 +1,9 @@
 //! Saves a result that the release of its call couldn't save.
 
-use std::slice;
 use std::sync::{Mutex, PoisonError};
 
 use crate::request::Acquisition;
 use crate::store::{Lock, Renewed, Save, Store, StoreError};
-
-/// Why a result isn't saved if somebody else may have done the work meanwhile.
-pub(crate) const LOCK_WAS_LOST: &str = "the lock was lost before; the next call runs the function again";
 
 /// The record that says only that the work is done. It is short and plain ASCII, so a store may accept it in place of a result.
 pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","format":2}"#;
@@ -19,14 +15,14 @@ pub(super) struct SaveFailed {
     pub(super) is_refusal: bool,
 }
 
-/// Saves the result of a call under its lock, which stays. Returns whether that was possible. A `late` result may be saved also if the lock
-/// has ended.
+/// Saves the result of a call under its lock, which stays. Returns whether that was possible. The result is saved also if the lock has ended,
+/// unless somebody else has the lock or has saved a result.
 ///
 /// # Errors
 ///
 /// The locks of the call are renewed then, so that nobody else does the work meanwhile.
-pub(super) async fn save(store: &dyn Store, acquisition: &Acquisition, late: bool) -> Result<bool, SaveFailed> {
-    match save_as(store, acquisition, |save| Save { late, ..save }).await {
+pub(super) async fn save(store: &dyn Store, acquisition: &Acquisition) -> Result<bool, SaveFailed> {
+    match save_as(store, acquisition, None).await {
         Ok(is_saved) => Ok(is_saved),
         Err(error) => {
             let timeout = acquisition.request.terms.command_timeout;
@@ -38,22 +34,16 @@ pub(super) async fn save(store: &dyn Store, acquisition: &Acquisition, late: boo
 
 /// Tries once to save a [`TOMBSTONE`] in place of a result that the store refuses, and reports what later calls get.
 pub(super) async fn give_up(store: &dyn Store, acquisition: &Acquisition, refusal: &StoreError) {
-    let consequence = match save_as(store, acquisition, |save| Save { result: TOMBSTONE, late: true, ..save }).await {
-        Ok(true) => "further calls get an error",
-        Ok(false) | Err(_) => "the next call runs the function again",
-    };
-    acquisition.reporter().saving_refused(refusal, consequence);
+    let has_tombstone = save_as(store, acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
+    acquisition.reporter().saving_refused(refusal, has_tombstone);
 }
 
-async fn save_as(
-    store: &dyn Store,
-    acquisition: &Acquisition,
-    change: impl Fn(Save<'_>) -> Save<'_>,
-) -> Result<bool, StoreError> {
+/// Saves the call's result, or `text` in its place.
+async fn save_as(store: &dyn Store, acquisition: &Acquisition, text: Option<&str>) -> Result<bool, StoreError> {
     let locks = acquisition.locks(acquisition.request.terms.command_timeout);
-    let lock = locks.iter().find_map(|lock| Some(Lock { save: Some(change(lock.save?)), ..*lock }));
-    let Some(lock) = lock else { return Ok(true) };
-    Ok(renew(store, slice::from_ref(&lock)).await? == Renewed::Extended)
+    let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else { return Ok(true) };
+    let save = Save { result: text.unwrap_or(save.result), late: true, ..save };
+    Ok(renew(store, &[Lock { save: Some(save), ..*lock }]).await? == Renewed::Extended)
 }
 
 /// Returns the last answer.

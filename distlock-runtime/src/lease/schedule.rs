@@ -56,14 +56,16 @@ impl Schedule {
         Some(progress)
     }
 
-    /// Takes in the answer to a renewal. Leases that have ended meanwhile are left alone. If an extension comes after the lease is over,
+    /// Takes in the answer to a renewal. Leases that were removed meanwhile are left alone. If an extension comes after the lease is over,
     /// the lease leaves the schedule, and the caller has to report the loss. Returns when the next thing has to be done for the lease.
     pub(super) fn answered(&mut self, lease: &Lease, answer: Answer, sent: Time, now: Time) -> Time {
         let Some(mut progress) = *lease.progress() else { return Time::FAR_FUTURE };
         let due = progress.next();
+        let end = progress.end();
         progress.answered(answer, sent, now, fastrand::f64());
         let goes_on = match answer {
-            Answer::Extended => lease.extend(progress.end(), now),
+            // A lease that has ended is still watched only while its result is unsaved.
+            Answer::Extended => lease.extend(progress.end(), now) || lease.has_ended() && now < end,
             Answer::Unknown => true,
             Answer::Lost => false,
         };

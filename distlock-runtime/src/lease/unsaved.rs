@@ -41,8 +41,8 @@ impl UnsavedResults {
         let all = std::mem::take(&mut *self.lock());
         for unsaved in all {
             if let Some(acquisition) = unsaved.result().and(unsaved.request.upgrade()).map(Acquisition::new) {
-                let why = "the store didn't accept it before the shutdown; once this process ends, the next call runs the function again";
-                Reporter { token: &unsaved.token, ..acquisition.reporter() }.not_saved(why);
+                let why = "the store didn't accept it before the shutdown";
+                Reporter { token: &unsaved.token, ..acquisition.reporter() }.result_lost(why);
             }
         }
     }

@@ -4,12 +4,10 @@
 //! It has a thread, a runtime and, as stores connect, a connection of its own. So whatever the application does to its own runtime, renewals
 //! go on: it may block that, starve it or end it.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use futures_util::future::{Either, select};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Timeout;
@@ -135,17 +133,22 @@ impl Watchdog {
 
     /// Keeps locks for the next caller of this process, for a second at most. Nothing if that isn't possible.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
-        self.park_leftover(Leftover::parked(acquisition.clone()))
+        self.park_leftover(Leftover::parked(acquisition.clone()), LONGEST_PARKING)
     }
 
     /// Does the same while a call releases the locks in the background. If it doesn't get that done in a second, the watchdog does.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
         let pending = self.pending.begin(acquisition.request.clone());
-        self.park_leftover(Leftover::pending(acquisition.clone(), pending))
+        self.park_leftover(Leftover::pending(acquisition.clone(), pending), LONGEST_PARKING)
     }
 
-    fn park_leftover(&self, leftover: Leftover) -> Option<Parked> {
-        let at = Time::now().saturating_add(LONGEST_PARKING);
+    /// Stands by while a call saves its result. After `time`, the watchdog saves the result and releases the locks.
+    pub(crate) fn park_result(&self, lease: &Lease, saving: Acquisition, time: Duration) -> Option<Parked> {
+        self.park_leftover(Leftover::with_result(saving, lease.clone()), time)
+    }
+
+    fn park_leftover(&self, leftover: Leftover, time: Duration) -> Option<Parked> {
+        let at = Time::now().saturating_add(time);
         let due = self.shared.add(|schedule| (at, schedule.add(leftover, at))).ok()?;
         Some(Parked { shared: self.shared.clone(), due })
     }
@@ -163,10 +166,18 @@ impl Watchdog {
         }
     }
 
-    /// Releases locks that are held, or that a request without an answer may have set. If the call has a result, that is saved first.
+    /// Releases locks that are held, or that a request without an answer may have set.
     pub(crate) fn release(&self, acquisition: Acquisition) {
-        self.unsaved.add(&acquisition);
         self.shared.release(Leftover::new(acquisition), Time::now());
+    }
+
+    /// Saves the result of a call that has ended, and then releases its locks. The lease is renewed until then.
+    pub(crate) fn save_and_release(&self, lease: &Lease, saving: Acquisition, parked: Option<Parked>) {
+        self.unsaved.add(&saving);
+        // A parked result is sent when it is dropped, unless it is on its way already.
+        if parked.is_none() {
+            self.shared.release(Leftover::with_result(saving, lease.clone()), Time::now());
+        }
     }
 
     /// The result of a call of this process that isn't saved yet.
@@ -185,14 +196,14 @@ impl Watchdog {
         self.shared.release(Leftover::unsettled(acquisition), at);
     }
 
-    /// Saves the result of a call whose lock stays held. Returns once it's saved, or the lock is lost. If the future is
+    /// Saves the result of a call whose lock stays held. Returns once the store has accepted or rejected it. If the future is
     /// dropped, this goes on.
     pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
         let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
         self.shared.release(Leftover::while_held(acquisition, root.retain(), saved), Time::now());
-        if let Either::Left((Ok(false), _)) = select(answer, pin!(lease.lost())).await {
+        if answer.await == Ok(false) {
             root.lose(LostReason::Gone, 0);
         }
     }
