@@ -83,7 +83,7 @@ pub use distlock_runtime::{
 #[cfg(feature = "conformance")]
 pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
-pub use distlock_runtime::{IdempotentRequest, JobRun, JobStatus, Schedule, track_replay};
+pub use distlock_runtime::{AtMostOnceRequest, Doubt, IdempotentRequest, JobRun, JobStatus, Schedule, track_replay};
 #[cfg(feature = "test-util")]
 pub use distlock_runtime::{assert_locked, test_util};
 

@@ -4,7 +4,7 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream, Parser};
-use syn::{Error, Expr, Ident, Lit, Token, token};
+use syn::{Error, Expr, Ident, Lit, Pat, Token, token};
 
 use crate::mistakes::Mistakes;
 use crate::names::{LOCK, Names, example};
@@ -28,6 +28,8 @@ pub(crate) struct Args {
     pub(crate) idempotent: Slot<Expr>,
     pub(crate) name: Slot<Expr>,
     pub(crate) fingerprint: Slot<Expr>,
+    pub(crate) at_most_once: AtMostOnceArgs,
+    pub(crate) settle: Slot<Expr>,
     pub(crate) or_else: Slot<Expr>,
     pub(crate) lease: Slot<Expr>,
     pub(crate) fencing_token: Slot<Expr>,
@@ -38,6 +40,19 @@ pub(crate) struct Args {
     pub(crate) krate: Slot<Expr>,
     pub(crate) schedule: ScheduleArgs,
     pub(crate) mistakes: Mistakes,
+}
+
+#[derive(Default)]
+pub(crate) struct AtMostOnceArgs {
+    pub(crate) flag: Slot<()>,
+    pub(crate) recover: Slot<Expr>,
+    pub(crate) definite: Slot<Definite>,
+}
+
+/// The value of `definite`, which is written like the left side of a match arm.
+pub(crate) struct Definite {
+    pub(crate) pattern: Pat,
+    pub(crate) guard: Option<Expr>,
 }
 
 /// Those that only `scheduled` has.
@@ -58,13 +73,18 @@ pub(crate) struct Given<T> {
 }
 
 /// The place of one argument, which can be filled once.
-#[derive(Default)]
 pub(crate) enum Slot<T> {
-    #[default]
     Empty,
     /// The argument was tried, and what is wrong with it is already said.
     Spoiled,
     Filled(Given<T>),
+}
+
+#[allow(clippy::derivable_impls, reason = "the derive would ask for `T: Default`")]
+impl<T> Default for Slot<T> {
+    fn default() -> Self {
+        Self::Empty
+    }
 }
 
 impl<T> Slot<T> {
@@ -146,11 +166,17 @@ impl Args {
 
     fn read_named(&mut self, names: &Names, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
         let text = name.to_string();
-        if matches!(&*text, "global" | "blocking") && names.has(&text) {
+        if matches!(&*text, "global" | "blocking" | "at_most_once") && names.has(&text) {
             // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
-            let slot = if text == "global" { &mut self.global } else { &mut self.blocking };
+            let slot = match &*text {
+                "global" => &mut self.global,
+                "blocking" => &mut self.blocking,
+                _ => &mut self.at_most_once.flag,
+            };
             slot.fill(name.clone(), (), &mut self.mistakes);
             flag(name, input)?;
+        } else if text == "definite" && names.has(&text) {
+            self.at_most_once.definite.fill(name.clone(), definite(name, input)?, &mut self.mistakes);
         } else if let Some(slot) = self.slot(&text).filter(|_| names.has(&text)) {
             let mut mistakes = Mistakes::default();
             slot.fill(name.clone(), value(name, input)?, &mut mistakes);
@@ -178,6 +204,8 @@ impl Args {
             "idempotent" => &mut self.idempotent,
             "name" => &mut self.name,
             "fingerprint" => &mut self.fingerprint,
+            "recover" => &mut self.at_most_once.recover,
+            "settle" => &mut self.settle,
             "or_else" => &mut self.or_else,
             "lease" => &mut self.lease,
             "fencing_token" => &mut self.fencing_token,
@@ -204,6 +232,8 @@ impl Args {
             slot.spoil();
         } else if meant == "blocking" {
             self.blocking.spoil();
+        } else if meant == "at_most_once" {
+            self.at_most_once.flag.spoil();
         }
     }
 }
@@ -229,6 +259,23 @@ fn with_precedence(tokens: TokenStream) -> TokenStream {
 }
 
 fn value(name: &Ident, input: ParseStream<'_>) -> syn::Result<Expr> {
+    equals_sign(name, input)?;
+    Expr::parse(input).map(handed_on)
+}
+
+fn definite(name: &Ident, input: ParseStream<'_>) -> syn::Result<Definite> {
+    equals_sign(name, input)?;
+    if input.peek(Token![|]) {
+        return Err(
+            input.error("`definite` takes a pattern, and no closure; write `definite = error if error.is_declined()`")
+        );
+    }
+    let pattern = Pat::parse_multi(input)?;
+    let guard = input.parse::<Option<Token![if]>>()?.map(|_| input.parse()).transpose()?;
+    Ok(Definite { pattern, guard })
+}
+
+fn equals_sign(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     let example = example(&name.to_string());
     let message = format!("`{name}` needs a value, as in `{name} = {example}`");
     if !input.peek(Token![=]) || input.peek(Token![==]) {
@@ -238,7 +285,7 @@ fn value(name: &Ident, input: ParseStream<'_>) -> syn::Result<Expr> {
     if input.is_empty() || input.peek(Token![,]) {
         return Err(Error::new_spanned(name, message));
     }
-    Expr::parse(input).map(handed_on)
+    Ok(())
 }
 
 /// The value without the group that a `macro_rules!` puts around what it hands on, as in `crate = $path`.

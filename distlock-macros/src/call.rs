@@ -216,12 +216,15 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
 //     __distlock_options
 //
 /// The statements that make the options, and the options. What is constant alone needs no statement.
-fn options(Spec { krate, options, fencing_token, .. }: &Spec) -> (TokenStream, TokenStream) {
+fn options(Spec { krate, options, fencing_token, at_most_once, .. }: &Spec) -> (TokenStream, TokenStream) {
     let mixed = Span::mixed_site();
     let mut constant = TokenStream::new();
     let mut late = TokenStream::new();
     if fencing_token.is_some() {
         constant.extend(quote_spanned!(mixed=> .fencing_token(true)));
+    }
+    if at_most_once.is_some() {
+        constant.extend(quote_spanned!(mixed=> .at_most_once()));
     }
     for (name, value) in options {
         let name = Ident::new(&name.to_string(), mixed.located_at(name.span()));

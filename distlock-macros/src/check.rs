@@ -4,6 +4,7 @@ use quote::ToTokens;
 use syn::{Error, Expr, Ident, Lit, Path, parse_quote};
 
 use crate::args::{Args, Given, Slot};
+use crate::at_most_once::{self, AtMostOnce};
 use crate::duration::millis;
 use crate::function::Function;
 use crate::key::{self, Key, Keys};
@@ -29,6 +30,7 @@ pub(crate) struct Spec {
     pub(crate) or_else: Option<Expr>,
     pub(crate) name: Option<Expr>,
     pub(crate) fingerprint: Option<Expr>,
+    pub(crate) at_most_once: Option<AtMostOnce>,
     /// The name `on_drop`, if its value is `finish`.
     pub(crate) finish_on_drop: Option<Ident>,
 }
@@ -68,6 +70,7 @@ impl Spec {
     pub(crate) fn all_mentions(&self) -> Mentions {
         let mut mentions = self.mentions();
         mentions.add(self.or_else.to_token_stream());
+        mentions.add(self.at_most_once.as_ref().and_then(|options| options.recover.as_ref()).to_token_stream());
         mentions
     }
 }
@@ -78,6 +81,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     let keys = key::check(args.key, args.keys, args.global.given().as_ref(), function, &mut mistakes);
     sharing(&args.mode, &args.permits, [&args.fencing_token, &args.idempotent], &mut mistakes);
     saving(&args.idempotent, [&args.name, &args.fingerprint], &mut mistakes);
+    let at_most_once = at_most_once::check(args.at_most_once, &args.settle, &args.idempotent, &mut mistakes);
     let options = [
         option(args.ttl, options::ttl, &mut mistakes),
         option(args.retry, options::retry, &mut mistakes),
@@ -87,6 +91,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         option(args.min_hold, options::min_hold, &mut mistakes),
         option(args.max_hold, options::max_hold, &mut mistakes),
         option(args.idempotent, options::idempotent, &mut mistakes),
+        option(args.settle, options::settle, &mut mistakes),
         option(args.permits, options::permits, &mut mistakes),
         option(args.reentrant, options::reentrant, &mut mistakes),
         word(args.on_lost, words::on_lost, &mut mistakes),
@@ -114,6 +119,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
         or_else: checked(args.or_else, closure, &mut mistakes),
         name: checked(args.name, result_name, &mut mistakes),
         fingerprint: checked(args.fingerprint, expression, &mut mistakes),
+        at_most_once,
         finish_on_drop: word(args.on_drop, words::on_drop, &mut mistakes)
             .and_then(|(name, value)| matches!(value, Value::Word(Word::Finish)).then_some(name)),
     };

@@ -4,11 +4,12 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::ext::IdentExt;
 use syn::spanned::Spanned;
-use syn::{FnArg, Path, ReturnType, Type};
+use syn::{FnArg, Path, ReturnType, Type, parse_quote};
 
 use crate::call::{self, private};
 use crate::check::Spec;
 use crate::function::Function;
+use crate::gate::Gated;
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 use crate::returning::{self, Shape};
@@ -60,6 +61,15 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     if on_drop.is_some() {
         inner = quote_spanned!(Span::mixed_site()=> __distlock_start.mark(#inner));
     }
+    // The gates stand inside all locks. So a lock that is refused leaves no doubt.
+    let gated = gated(&function, &seen, &spec.krate);
+    for (number, (spec, leases)) in [spec].into_iter().chain(lower).zip(&mut leases).enumerate() {
+        if let Some(options) = &spec.at_most_once {
+            let source = format_ident!("__distlock_gate{number}", span = Span::mixed_site());
+            inner = gated.around(&inner, spec, options, &source);
+            leases.push(source);
+        }
+    }
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
     let nested = lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
         let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
@@ -81,6 +91,11 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     let body = braces(&function, body);
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(Span::mixed_site()=> #(#attrs)* #vis #sig #body)
+}
+
+fn gated<'a>(function: &Function, params: &'a [Param], krate: &Path) -> Gated<'a> {
+    let output = returned(function).map_or(ReturnType::Default, |ty| parse_quote!(-> #ty));
+    Gated { params, declared: declared(&output, krate), is_blocking: function.shape == Shape::Blocking }
 }
 
 // Input:

@@ -57,6 +57,14 @@ pub(crate) fn wait(literal: &Literal<'_>) -> Result<Value, String> {
     Ok(Value::Millis(millis))
 }
 
+pub(crate) fn settle(literal: &Literal<'_>) -> Result<Value, String> {
+    let millis = duration("settle", literal)?;
+    if millis > DAY {
+        return Err("`settle` is out of range; it is at most 24h".to_owned());
+    }
+    Ok(Value::Millis(millis))
+}
+
 pub(crate) fn min_hold(literal: &Literal<'_>) -> Result<Value, String> {
     let millis = duration("min_hold", literal)?;
     if millis > DAY / 2 {

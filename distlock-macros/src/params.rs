@@ -130,6 +130,12 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
     quote_spanned!(mixed=> #whole #bound #(#attrs let _ = &#touched;)*)
 }
 
+/// The names of the parameters that are declared as `mut name`.
+pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
+    let is_mutable = |pat: &&Pat| matches!(pat, Pat::Ident(pat) if pat.mutability.is_some());
+    params.iter().map(|param| &param.pat).filter(is_mutable).filter_map(named)
+}
+
 /// Whether the pattern has a `ref mut`.
 fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;

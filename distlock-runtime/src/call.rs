@@ -5,6 +5,8 @@ mod lifecycle;
 mod outcome;
 #[cfg(feature = "idempotent")]
 mod saved;
+#[cfg(feature = "idempotent")]
+pub(crate) mod at_most_once;
 mod replay;
 mod acquire;
 mod wait_all;

@@ -1,3 +1,6 @@
+#[cfg(feature = "test-util")]
+pub(crate) mod paused;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A point on a monotonic clock that goes on while the machine is suspended.
@@ -23,6 +26,11 @@ impl Time {
         #[cfg(test)]
         if let Some(now) = crate::sim::now() {
             return now;
+        }
+        #[cfg(feature = "test-util")]
+        if let Some(now) = paused::now() {
+            // The second keeps times clear of the small numbers that `lease::phase` uses.
+            return Time(1_000_000_000).saturating_add(now);
         }
         Time::of_this_machine()
     }
@@ -70,6 +78,10 @@ pub(crate) fn unix_micros() -> u64 {
     #[cfg(test)]
     if let Some(now) = crate::sim::now() {
         return (now.as_nanos() / 1_000).saturating_add_signed(crate::sim::here().wall_offset());
+    }
+    #[cfg(feature = "test-util")]
+    if let Some(now) = paused::now() {
+        return nanos(now) / 1_000;
     }
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(time.as_micros()).unwrap_or_default()

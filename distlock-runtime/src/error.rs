@@ -1,7 +1,7 @@
 mod text;
 
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::store::StoreError;
 
@@ -118,6 +118,21 @@ pub enum LockError {
         /// What is wrong with the result.
         reason: String,
     },
+    /// An earlier call with `at_most_once` has begun, and has ended without a result. So its work may be done. The function didn't run.
+    ///
+    /// Without `recover`, the key stays in doubt until somebody calls [`LockManager::resolve`](crate::LockManager::resolve) or
+    /// [`LockManager::forget`](crate::LockManager::forget).
+    #[non_exhaustive]
+    InDoubt {
+        /// The key of the lock.
+        key: String,
+        /// Who began the attempt: `host/pid`, or the name that its process has set.
+        owner: String,
+        /// When the attempt began, by that process's clock.
+        since: SystemTime,
+        /// The rest of `settle`, if `recover` has found nothing so far. Then the error is transient.
+        retry_after: Option<Duration>,
+    },
     /// The store couldn't be reached, didn't answer, or refused the request.
     #[non_exhaustive]
     Store {
@@ -190,11 +205,12 @@ impl LockError {
         matches!(self, LockError::InvalidKey { .. })
     }
 
-    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, too many calls wait, or the store didn't
-    /// answer. A lost lock isn't transient, because the function has run in part.
+    /// Returns `true` if the same call may succeed later, although nobody fixes anything: the lock is busy, too many calls wait, the store didn't
+    /// answer, or `settle` hasn't passed yet. A lost lock isn't transient, because the function has run in part.
     pub fn is_transient(&self) -> bool {
         match self {
             LockError::Busy { .. } | LockError::Overloaded { .. } => true,
+            LockError::InDoubt { retry_after, .. } => retry_after.is_some(),
             LockError::Store { source, .. } => source.is_transient(),
             _ => false,
         }
@@ -207,14 +223,17 @@ impl LockError {
     /// | 400 | [`InvalidKey`](Self::InvalidKey) |
     /// | 409 | [`Busy`](Self::Busy). Add `Retry-After`, or an `IdempotencyLayer` around the handler saves the response |
     /// | 422 | [`DifferentRequest`](Self::DifferentRequest) |
-    /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`ShuttingDown`](Self::ShuttingDown) |
-    /// | 500 | [`Lost`](Self::Lost), whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program |
+    /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
+    /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt`, whose outcome is unknown, [`UnreadableResult`](Self::UnreadableResult), and mistakes in the program |
     pub fn http_status(&self) -> u16 {
         match self {
             LockError::InvalidKey { .. } => 400,
             LockError::Busy { .. } => 409,
             LockError::DifferentRequest { .. } => 422,
-            LockError::Store { .. } | LockError::Overloaded { .. } | LockError::ShuttingDown => 503,
+            LockError::Store { .. }
+            | LockError::Overloaded { .. }
+            | LockError::ShuttingDown
+            | LockError::InDoubt { retry_after: Some(_), .. } => 503,
             _ => 500,
         }
     }

@@ -41,25 +41,48 @@ pub(crate) struct Reporter<'a> {
     pub(crate) mode: LockMode,
     pub(crate) ttl: Duration,
     pub(crate) result_key: Option<&'a Key>,
+    pub(crate) at_most_once: bool,
 }
 
 /// What listeners and meters are told.
 #[derive(Clone, Copy)]
 enum Event<'a> {
-    Acquired { waited: Duration, fencing_token: Option<FencingToken> },
+    Acquired {
+        waited: Duration,
+        fencing_token: Option<FencingToken>,
+    },
     Nested,
-    Replayed { waited: Duration },
+    Replayed {
+        waited: Duration,
+    },
     Refused(&'a Refusal),
     Failed(&'a dyn Display),
-    GaveUp { error: &'a LockError, waited: Duration },
-    Cancelled { waited: Duration },
-    Renewed { late: Duration },
-    RenewalFailed { error: &'a StoreError, remaining: Duration },
-    Lost { reason: LostReason, held_for: Duration },
-    Ended { held_for: Duration },
+    GaveUp {
+        error: &'a LockError,
+        waited: Duration,
+    },
+    Cancelled {
+        waited: Duration,
+    },
+    Renewed {
+        late: Duration,
+    },
+    RenewalFailed {
+        error: &'a StoreError,
+        remaining: Duration,
+    },
+    Lost {
+        reason: LostReason,
+        held_for: Duration,
+    },
+    Ended {
+        held_for: Duration,
+    },
     ReleaseFailed(&'a StoreError),
     CleanedUp(CleanUp),
     Dropped,
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    InDoubt(&'static str),
     NotSaved(&'a str),
 }
 
@@ -140,6 +163,13 @@ impl Reporter<'_> {
         event!(warn, self, "dropped", {}, "{text}");
     }
 
+    /// Reports what a call with `at_most_once` has done about a doubt.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn doubt(self, outcome: &'static str, text: &str) {
+        self.tell(Event::InDoubt(outcome));
+        event!(warn, self, "in doubt", { outcome, }, "{text}");
+    }
+
     /// The store has kept refusing a result.
     pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
         if has_tombstone {
@@ -156,7 +186,9 @@ impl Reporter<'_> {
 
     /// The store doesn't know that the work is done.
     pub(crate) fn result_lost(self, why: &str) {
-        self.not_saved(&format!("{why}; the next call runs the function again"));
+        let consequence =
+            if self.at_most_once { "the key is in doubt" } else { "the next call runs the function again" };
+        self.not_saved(&format!("{why}; {consequence}"));
     }
 
     /// A result couldn't be saved yet.
@@ -350,6 +382,7 @@ impl From<Event<'_>> for LockEventKind {
             Event::CleanedUp(CleanUp::NothingThere) => LockEventKind::Reclaimed { freed: false },
             Event::CleanedUp(CleanUp::LeftToExpire) => LockEventKind::LeftToExpire,
             Event::Dropped => LockEventKind::Dropped {},
+            Event::InDoubt(outcome) => LockEventKind::InDoubt { outcome },
             Event::NotSaved(why) => LockEventKind::NotSaved { reason: why.to_owned() },
         }
     }

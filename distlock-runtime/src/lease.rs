@@ -2,6 +2,7 @@
 
 mod phase;
 mod nesting;
+mod mark;
 mod retention;
 mod stopping;
 mod timing;
@@ -29,11 +30,12 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::sync::{Notify, RwLock};
 
+pub(crate) use self::mark::Mark;
 use self::phase::{AtomicPhase, Phase};
 pub(crate) use self::release::{Outcome, release};
 pub(crate) use self::retention::Retention;
 #[cfg(feature = "idempotent")]
-pub(crate) use self::save::TOMBSTONE;
+pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 pub(crate) use self::weak::WeakLease;
@@ -75,6 +77,7 @@ struct Inner {
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
+    marks: OnceLock<mark::Marks>,
     /// The leases that hold the locks of a nested call. Empty for any other call.
     outer: Box<[Lease]>,
     /// A nested call may add one, or raise it.
@@ -119,6 +122,7 @@ impl Lease {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         Lease(Arc::new(Inner {
             acquisition,
+            marks: OnceLock::new(),
             outer,
             fencing_token: Mutex::new(fencing_token),
             acquired,
@@ -322,6 +326,9 @@ impl Lease {
         self.wake_body();
         self.wake_nested();
         self.0.lost.notify_waiters();
+        for mark in self.marks() {
+            mark.outlive_lease();
+        }
     }
 
     /// How long the lock has been held, or was held until it was lost.

@@ -39,9 +39,9 @@ mod sync;
 mod sim;
 
 pub use backoff::Backoff;
-#[cfg(feature = "idempotent")]
-pub use call::track_replay;
 pub use call::{BlockingGuard, LockGuard};
+#[cfg(feature = "idempotent")]
+pub use call::{at_most_once::Doubt, track_replay};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::backend;
@@ -53,7 +53,7 @@ pub use jobs::{JobRun, JobStatus, Schedule};
 pub use key::Key;
 pub use lease::Lease;
 #[cfg(feature = "idempotent")]
-pub use manager::IdempotentRequest;
+pub use manager::{AtMostOnceRequest, IdempotentRequest};
 pub use manager::{Config, DetachableRequest, LockList, LockManager, LockManagerBuilder, LockRequest, OnDrop};
 pub use options::{Mode, OnLost, Release};
 pub use store::{Finding, Holder, LockMode, LockStatus, SavedResult, Severity, Waiter};

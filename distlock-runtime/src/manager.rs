@@ -11,11 +11,17 @@ mod spawn_blocking;
 pub(crate) mod finish;
 #[cfg(feature = "idempotent")]
 mod idempotent;
+#[cfg(feature = "idempotent")]
+mod at_most_once;
+#[cfg(feature = "idempotent")]
+mod doubts;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "idempotent")]
+pub use self::at_most_once::AtMostOnceRequest;
 pub use self::builder::LockManagerBuilder;
 pub use self::config::Config;
 #[cfg(feature = "idempotent")]
@@ -132,9 +138,11 @@ impl LockManager {
 
     /// Creates a lock manager that keeps its locks in memory, for tests. They exclude nobody in another process.
     pub fn in_memory() -> LockManager {
-        LockManager {
-            engine: Arc::new(Engine::new(Arc::new(MemoryStore::new()), &default_owner(), Defaults::default())),
-        }
+        LockManager::on_store(MemoryStore::new(), &default_owner())
+    }
+
+    pub(crate) fn on_store(store: impl Store, owner: &str) -> LockManager {
+        LockManager { engine: Arc::new(Engine::new(Arc::new(store), owner, Defaults::default())) }
     }
 
     /// Returns a builder, to set options before you connect.
@@ -174,13 +182,15 @@ impl LockManager {
         LockRequest::for_all(self.engine.clone(), keys.into_iter().map(Into::into).collect())
     }
 
-    /// Removes the saved result of an idempotent call, so that the next one does the work again. Returns whether there was one.
+    /// Removes the saved result of an idempotent call, and clears the mark of one with `at_most_once`. So the next call does the work again.
+    /// Returns whether there was a result or a mark.
     ///
     /// The attribute percent-encodes some characters of its arguments. `distlock::key!("order:<id>")` makes the same key.
     ///
     /// # Errors
     ///
     /// - [`LockError::InvalidKey`] if it isn't a key.
+    /// - [`LockError::Busy`] if the key has a mark, and a call holds it.
     /// - [`LockError::Store`] if the store can't be reached, or refuses the request.
     ///
     /// # Examples
@@ -197,7 +207,13 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
-        self.engine.forget(&Key::new(key.into())?).await
+        let key = Key::new(key.into())?;
+        // The mark goes first. Without its result, it would be a doubt.
+        #[cfg(feature = "idempotent")]
+        if self.clear_mark(&key).await? {
+            return self.engine.forget(&key).await.map(|_| true);
+        }
+        self.engine.forget(&key).await
     }
 
     /// Creates the tables of a store that needs them, such as PostgreSQL. You can call it at each start: what is there stays.

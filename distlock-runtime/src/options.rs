@@ -30,6 +30,8 @@ pub struct Options {
     mode: Option<Mode>,
     permits: Option<u32>,
     idempotent: Option<Duration>,
+    at_most_once: bool,
+    settle: Option<Duration>,
     leads: bool,
     is_of_job: bool,
 }
@@ -103,6 +105,8 @@ impl Options {
             mode: None,
             permits: None,
             idempotent: None,
+            at_most_once: false,
+            settle: None,
             leads: false,
             is_of_job: false,
         }
@@ -206,6 +210,20 @@ impl Options {
         self
     }
 
+    /// Asks for a mark before the body runs.
+    #[must_use]
+    pub const fn at_most_once(mut self) -> Options {
+        self.at_most_once = true;
+        self
+    }
+
+    /// Sets how long after an earlier attempt its effect may still appear. Only a call that can recover has this.
+    #[must_use]
+    pub const fn settle(mut self, settle: Duration) -> Options {
+        self.settle = Some(settle);
+        self
+    }
+
     /// The same for a leader, which waits without a deadline.
     pub(crate) fn leading(self) -> Result<Options, LockError> {
         match self.wait.map(|_| "wait").or(self.retry.map(|_| "retry")) {
@@ -291,6 +309,9 @@ impl Options {
             let reason = format!("{keep:?}; a result is kept for 1 s to 365 days");
             return Err(LockError::InvalidOption { option: "idempotent", reason });
         }
+        if let Some(settle) = self.settle.filter(|settle| *settle > Options::MAX_WAIT) {
+            return Err(invalid("settle", format!("{settle:?}; it must be at most 24 h")));
+        }
         Ok(Terms {
             mode: self.lock_mode()?,
             ttl,
@@ -306,6 +327,8 @@ impl Options {
             on_lost: self.on_lost,
             release: self.release.unwrap_or(defaults.release),
             idempotent: self.idempotent,
+            at_most_once: self.at_most_once,
+            settle: self.settle,
             leads: self.leads,
             is_of_job: self.is_of_job,
             command_timeout: defaults.command_timeout.min(ttl / 3),

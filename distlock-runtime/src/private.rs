@@ -10,6 +10,7 @@ pub use std::boxed::Box;
 
 pub use core::format_args;
 pub use core::option::Option;
+pub use core::result::Result;
 pub use core::time::Duration;
 
 pub use crate::key::Keys;
@@ -24,7 +25,7 @@ pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Lifecycle, Prepared};
 pub use crate::call::{BodyOrElse, Failure, Fallback, OrElse, Outcome, Saving, by_outcome, or_else};
 #[cfg(feature = "idempotent")]
-pub use crate::call::{Plain, Returned, Savable};
+pub use crate::call::{Plain, Returned, Savable, at_most_once::Gate};
 use crate::events;
 pub use crate::manager::finish::{Started, finish_on_drop};
 use crate::manager::scope;
@@ -174,7 +175,13 @@ impl LeaseSource {
 
     /// The lease, in a function that runs. It takes `self`, so that a block without `move` owns it, too.
     pub fn get(self) -> Lease {
-        self.0.get().cloned().unwrap_or_else(Lease::none)
+        self.0.get().map_or_else(Lease::none, |held| held.lease.clone())
+    }
+
+    /// The gate of a call with `at_most_once`, in a function that runs.
+    #[cfg(feature = "idempotent")]
+    pub fn gate(self, is_blocking: bool) -> Gate {
+        Gate::new(self.0.get().and_then(|held| held.attempt.clone()), is_blocking)
     }
 }
 

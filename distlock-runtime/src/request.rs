@@ -129,6 +129,13 @@ pub(crate) struct CallResult {
     pub(crate) is_saved: AtomicBool,
 }
 
+impl CallResult {
+    /// Many may get the result: all calls that wait in this process.
+    pub(crate) fn new(key: Key, text: String, keep: Duration) -> Arc<CallResult> {
+        Arc::new(CallResult { key, text: text.into(), keep, is_settled: false.into(), is_saved: false.into() })
+    }
+}
+
 /// The locks of a request as the store knows them: each key with a token.
 #[derive(Clone, Debug)]
 pub(crate) struct Acquisition {
@@ -221,6 +228,7 @@ impl Acquisition {
             mode: terms.mode,
             ttl: terms.ttl,
             result_key: self.request.result_key(),
+            at_most_once: terms.at_most_once,
         }
     }
 }

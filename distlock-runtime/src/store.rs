@@ -79,6 +79,7 @@ mod error;
 mod finding;
 mod forward;
 mod lock;
+mod marks;
 mod owned;
 mod simple;
 mod status;
@@ -95,10 +96,11 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
+pub(crate) use self::marks::{MARK_SUFFIX, is_mark};
 pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};
-pub(crate) use self::status::paged;
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
+pub(crate) use self::status::{paged, pages};
 use crate::FencingToken;
 
 /// Keeps locks: on a server, in a folder, or in the memory of this process.
@@ -219,7 +221,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Frees each lock that stands there with its token, gives up its place in the queue, and undoes what an [`acquire`](Self::acquire)
     /// without an answer has left. If there is a result to [`save`](Lock::save), it's saved in the same step, and only if the lock is ours.
-    /// If that fails, the lock stays.
+    /// If that fails, the lock stays. It replaces an earlier result: calls with `at_most_once` need that, and fail without it.
     ///
     /// `answer` is called with each lock's index and result, as soon as that is known. The future may be dropped after the last answer.
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()>;
@@ -257,6 +259,13 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let _ = (prefix, timeout);
         paged((), |()| ready(Err(lacks("list"))))
+    }
+
+    /// Lists the keys that begin with `prefix`, end with `%distlock.mark` and have a saved result, in pages as [`list`](Self::list) does.
+    /// Calls with `at_most_once` save their marks there. Only the list of keys in doubt needs this. By default, this fails.
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        let _ = (prefix, timeout);
+        pages((), |()| ready(Err(lacks("list_marks"))))
     }
 
     /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no lease. By default, this fails.

@@ -35,6 +35,11 @@ pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static)
         drop(tokio::spawn(crate::sim::on_watchdog(work)));
         return Ok(Handle::current());
     }
+    #[cfg(feature = "test-util")]
+    if crate::clock::paused::now().is_some() {
+        spawn(work);
+        return Ok(Handle::current());
+    }
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
     thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work))?;

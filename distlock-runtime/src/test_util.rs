@@ -36,13 +36,32 @@
 //! # Ok(()) }
 //! ```
 
+#[cfg(feature = "idempotent")]
+mod crash;
+#[cfg(feature = "idempotent")]
+mod fire;
 pub(crate) mod store;
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use self::store::TestStore;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::test_util::TestBackend;
-use crate::{LockManager, call};
+use crate::{LockManager, call, clock};
+
+/// Makes distlock follow the clock of this Tokio runtime, whose wall clock now shows `start`. With `#[tokio::test(start_paused = true)]`,
+/// leases, `wait`, `settle`, saved results and schedules then take no real time.
+///
+/// Call it first in the test. It applies to the lock managers and stores that the test creates afterwards, and is meant for those in memory.
+/// Their watchdogs run on this runtime, so a `blocking` function can neither wait nor renew its lease.
+///
+/// # Panics
+///
+/// Outside of a Tokio runtime.
+pub fn follow_tokio_clock(start: SystemTime) {
+    clock::paused::follow(start.duration_since(UNIX_EPOCH).unwrap_or_default());
+}
 
 /// Returns the keys of all locks under which the calling code runs: those of annotated functions, and of
 /// [`run`](crate::LockRequest::run). A lost lock doesn't count. Nor does the lock of a guard, because a guard can be held anywhere.

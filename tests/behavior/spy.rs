@@ -43,6 +43,8 @@ pub(crate) enum Caller {
 pub(crate) enum Fault {
     HoldRequests,
     HoldAnswers,
+    /// Only those to this method.
+    HoldAnswersTo(&'static str),
     DropRequests,
     DropNextAnswer,
 }
@@ -106,6 +108,7 @@ impl Spy {
             return Err(dropped());
         }
         let answer = request.await;
+        self.wait_out(Fault::HoldAnswersTo(method)).await;
         if self.wait_out(Fault::HoldAnswers).await == Some(Fault::DropNextAnswer) {
             self.heal();
             return Err(dropped());
@@ -240,6 +243,10 @@ impl Store for Spy {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         self.inner.list(prefix, timeout)
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        self.inner.list_marks(prefix, timeout)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

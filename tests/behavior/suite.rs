@@ -56,6 +56,9 @@ mod nesting;
 mod reentrancy;
 mod fencing;
 mod idempotent;
+mod late_results;
+mod at_most_once;
+mod doubts;
 mod on_drop;
 mod runtimes;
 mod blocking;
@@ -85,6 +88,9 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         reentrancy::TESTS,
         fencing::TESTS,
         idempotent::TESTS,
+        late_results::TESTS,
+        at_most_once::TESTS,
+        doubts::TESTS,
         on_drop::TESTS,
         runtimes::TESTS,
         blocking::TESTS,

@@ -69,7 +69,7 @@ impl Engine {
     }
 
     /// Polls a future in the context of this lock manager's thread. After an error the future is dropped, and the watchdog cleans up.
-    async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
+    pub(super) async fn with_io<F: Future>(&self, future: F) -> Result<F::Output, LockError> {
         let runtime = self.blocking_runtime()?;
         // Inside a task, Tokio's budget would run out, and only a return to its scheduler refills it.
         let mut future = pin!(unconstrained(future));

@@ -47,6 +47,9 @@ pub(crate) struct Engine {
     pub(crate) shown_keys: ShownKeys,
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
+    /// When this lock manager first read each mark that is in doubt, by the mark's text.
+    #[cfg(feature = "idempotent")]
+    pub(super) seen_marks: crate::sync::Mutex<std::collections::HashMap<String, Time>>,
     /// It starts with the first blocking call.
     pub(super) blocking_thread: OnceLock<IoThread>,
     /// Whether a shutdown has begun. From then on, only holders get locks.
@@ -78,6 +81,8 @@ impl Engine {
             shown_keys: ShownKeys::default(),
             guards: Arc::default(),
             order: LockOrder::default(),
+            #[cfg(feature = "idempotent")]
+            seen_marks: crate::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
             is_closing: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -113,8 +118,12 @@ impl Engine {
         let terms = options.resolve(&self.defaults)?;
         let key = keys.given_first().as_str();
         let function = site.map(|site| site.function);
-        let context =
+        let mut context =
             CallContext::of_call(function, key, self.shown_keys, self.listener.as_ref(), self.failures.clone());
+        if terms.at_most_once {
+            // The call needs the rest of its `wait` after it has got the lock.
+            context.asked = Time::now();
+        }
         let (owner, schema) = (self.owner.clone(), self.store.schema());
         let longest_result = self.store.longest_result().min(LONGEST_RESULT);
         let request =

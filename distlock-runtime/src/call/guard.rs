@@ -1,6 +1,6 @@
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fmt, mem};
 
@@ -13,7 +13,7 @@ use super::holders::CountedGuard;
 use super::release::{NotReleased, release_in_background, report};
 use crate::admission::Lane;
 use crate::clock::Time;
-use crate::lease::{Lease, Outcome, Parked, Progress, release};
+use crate::lease::{Lease, Mark, Outcome, Parked, Progress, release};
 use crate::queue::{Front, HandOver, HandOvers, LONGEST_SILENCE, PassedLock};
 use crate::request::{Acquisition, CallResult};
 use crate::store::StoreError;
@@ -48,6 +48,8 @@ pub struct LockGuard {
     result: Option<Arc<CallResult>>,
     /// The watchdog's copy of the result, while this call saves it.
     backup: Option<Parked>,
+    /// The mark of a call with `at_most_once`.
+    pub(super) mark: Option<Arc<dyn Mark>>,
     /// The front of the queue in which this call has waited. The next caller there can take over the lock.
     front: Option<(Front, HandOvers)>,
     /// What a nested call holds, so that others of the same function wait for it.
@@ -75,6 +77,7 @@ impl LockGuard {
             is_reported: false,
             result: None,
             backup: None,
+            mark: None,
             front: None,
             nested_locks: Vec::new(),
             added: None,
@@ -123,11 +126,13 @@ impl LockGuard {
     /// Has the result of an idempotent call saved when the lock is released.
     pub(super) fn save(&mut self, result: Option<String>) {
         let request = self.lease.request();
-        self.result = result.zip(request.terms.idempotent).zip(request.result_key()).map(|((text, keep), key)| {
-            let [is_settled, is_saved] = [false; 2].map(AtomicBool::new);
-            // Many may get it: all that wait in this process.
-            Arc::new(CallResult { key: key.clone(), text: text.into(), keep, is_settled, is_saved })
-        });
+        let saved = result.zip(request.terms.idempotent).zip(request.result_key());
+        self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
+        if let Some(mark) = &self.mark
+            && (self.result.is_some() || self.lease.is_saved_in_transaction())
+        {
+            mark.body_ended(true);
+        }
     }
 
     /// The locks, with what to save when they are released.
@@ -174,6 +179,9 @@ impl LockGuard {
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.
     pub(super) async fn free(&mut self, how: Release) -> Result<(), NotReleased> {
+        if self.mark.as_ref().is_some_and(|mark| mark.is_open()) && !self.close_mark().boxed().await {
+            return self.lease.check().map_err(NotReleased::Lost);
+        }
         let is_late = self.result.is_some() && !self.lease.is_held();
         if is_late || self.lease.is_nested() || !self.lease.seal() {
             return self.leave(how).boxed().await;
@@ -183,6 +191,15 @@ impl LockGuard {
             Some(_) => self.save_and_release().await,
             None => self.release_in_store(how).await,
         }
+    }
+
+    /// Closes the mark before the next caller can read it. Returns `false` if that is left to the guard's drop.
+    async fn close_mark(&mut self) -> bool {
+        self.save_while_held().await;
+        // Work that retains the lease may still have effects.
+        let Some(mark) = self.mark.as_ref().filter(|_| self.lease.seal()) else { return false };
+        mark.body_ended(false);
+        mark.close().await.is_ok()
     }
 
     /// Waits until the store has room for a long result, and renews the lease meanwhile. If renewals fail, or in a shutdown, the result
@@ -349,6 +366,7 @@ impl LockGuard {
             is_reported: self.is_reported,
             result: self.result.take(),
             backup: self.backup.take(),
+            mark: self.mark.take(),
             front: self.front.take(),
             nested_locks: mem::take(&mut self.nested_locks),
             added: self.added.take(),
@@ -361,6 +379,10 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
             return;
+        }
+        if let Some(mark) = self.mark.take().filter(|mark| mark.is_open()) {
+            mark.body_ended(false);
+            return mark.close_in_background(Box::new(self.take()));
         }
         if self.is_released {
             let _ = self.lease.end();

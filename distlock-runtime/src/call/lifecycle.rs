@@ -8,6 +8,8 @@ use pin_project_lite::pin_project;
 use tracing::Span;
 
 use super::acquire::acquire;
+#[cfg(feature = "idempotent")]
+use super::at_most_once::Attempt;
 use super::claim::NoLock;
 use super::engine::Engine;
 use super::frames::Polling;
@@ -18,7 +20,14 @@ use crate::request::Acquisition;
 use crate::{LockError, OnLost, events};
 
 /// Where a function finds its lease once it runs.
-pub(crate) type LeaseCell = Arc<OnceLock<Lease>>;
+pub(crate) type LeaseCell = Arc<OnceLock<Held>>;
+
+pub(crate) struct Held {
+    pub(crate) lease: Lease,
+    /// Set for a call with `at_most_once`.
+    #[cfg(feature = "idempotent")]
+    pub(crate) attempt: Option<Arc<Attempt>>,
+}
 
 /// A call that can be made.
 pub(crate) struct Prepared {
@@ -44,7 +53,7 @@ pub(super) struct Ended {
 }
 
 pub(super) enum Ending {
-    /// With how the lock was lost, if it was.
+    /// With how the lock was lost, if it was, or why the body didn't start.
     Returned(Result<(), LockError>),
     Replayed(Arc<str>, Acquisition),
     Failed(LockError),
@@ -93,6 +102,9 @@ pub(super) fn with_steps<A: Future<Output = Result<LockGuard, NoLock>>, R: Futur
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().request().terms.release;
     let lost = guard.free(release).await.err().and_then(NotReleased::lost);
+    if let Some(refusal) = guard.mark.as_ref().and_then(|mark| mark.take_refusal()) {
+        return Err(refusal);
+    }
     let lease = guard.lease();
     match lost.filter(|_| lease.request().terms.on_lost == OnLost::Cancel) {
         Some(reason) => Err(lease.lost_error(reason)),
@@ -202,6 +214,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         if let Some(lease) = self.0.as_ref().map(LockGuard::lease)
             && lease.request().terms.idempotent.is_some()
+            && !lease.request().terms.at_most_once
             && lease.is_held()
         {
             // The caller may be unwinding, and a second panic would abort the process.
@@ -211,10 +224,15 @@ impl Drop for Running {
 }
 
 /// Gets ready for the function. None begins under a lock that is lost by now, also if losses don't stop it.
-fn begin_to_hold(guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) -> Result<LockGuard, NoLock> {
+#[cfg_attr(not(feature = "idempotent"), allow(unused_mut))]
+fn begin_to_hold(mut guard: LockGuard, cell: Option<&LeaseCell>, part: &mut Span) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
         // It is empty: a call gets its lock once.
-        let _ = cell.set(guard.lease().clone());
+        let _ = cell.set(Held {
+            lease: guard.lease().clone(),
+            #[cfg(feature = "idempotent")]
+            attempt: Attempt::attach(&mut guard),
+        });
     }
     *part = guard.lease().request().context.holding();
     guard.lease().ensure_held()?;
@@ -254,7 +272,7 @@ impl Drop for StopsBody<'_, '_> {
 /// that a process that was paused for longer than its lease does not take another step.
 fn poll_body(
     guard: &LockGuard,
-    body: Pin<&mut dyn Body>,
+    mut body: Pin<&mut dyn Body>,
     judged: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), LockError>> {
@@ -264,10 +282,14 @@ fn poll_body(
         return Poll::Ready(Err(error));
     }
     let polling = Polling::begin(lease);
-    if body.poll(cx).is_ready() {
+    if body.as_mut().poll(cx).is_ready() {
         return Poll::Ready(Ok(()));
     }
     drop(polling);
+    if guard.mark.as_ref().is_some_and(|mark| mark.is_refused()) {
+        body.stop();
+        return Poll::Ready(Ok(()));
+    }
     if cancels {
         lease.watch_body(cx.waker());
         // A loss before this line woke nobody.

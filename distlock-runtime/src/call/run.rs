@@ -91,7 +91,10 @@ fn settle<T, G>(Ended { how, span }: Ended, returned: Option<T>, settle: &mut Op
     settle.note_replay(false);
     Some(match how {
         Ending::Returned(Ok(())) => returned?,
-        Ending::Returned(Err(lost)) => settle.lost(returned?, lost),
+        Ending::Returned(Err(error)) => match returned {
+            Some(returned) => settle.lost(returned, error),
+            None => settle.failed(error),
+        },
         Ending::Replayed(saved, acquisition) => {
             let replayed = settle.replay(&saved, &acquisition.request);
             settle.note_replay(replayed.is_ok());

@@ -12,8 +12,10 @@ use std::ops::Deref;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(super) use self::fingerprint::hex;
 use self::record::read;
 pub(crate) use self::record::write;
+pub(super) use self::record::{Record, identity_members, member, to_json};
 use super::outcome::Saving;
 use crate::request::ResultType;
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{LockError, LostReason};
+use crate::clock::wall_time;
 use crate::text::OneLine;
 
 impl fmt::Display for LockError {
@@ -55,6 +56,14 @@ impl fmt::Display for LockError {
                 OneLine(key),
                 OneLine(reason)
             ),
+            LockError::InDoubt { key, owner, since, retry_after } => {
+                let age = Brief(wall_time().duration_since(*since).unwrap_or_default());
+                write!(f, "`{}` is in doubt: {} began its work {age} ago, and saved no result; ", OneLine(key), OneLine(owner))?;
+                match retry_after {
+                    Some(left) => write!(f, "its effect may still appear, so try again in {}", Brief(*left)),
+                    None => f.write_str("find out whether the work was done, and then `resolve` or `forget` the key"),
+                }
+            }
             LockError::Store { operation, attempts, source } => {
                 write!(f, "could not {} ({}): {source}", OneLine(operation), Times(*attempts))
             }
@@ -87,6 +96,7 @@ impl fmt::Debug for LockError {
             LockError::ForeignValue { .. } => "ForeignValue",
             LockError::DifferentRequest { .. } => "DifferentRequest",
             LockError::UnreadableResult { .. } => "UnreadableResult",
+            LockError::InDoubt { .. } => "InDoubt",
             LockError::Store { .. } => "Store",
             LockError::Overloaded { .. } => "Overloaded",
             LockError::NotInstalled => "NotInstalled",

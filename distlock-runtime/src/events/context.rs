@@ -20,7 +20,7 @@ pub(crate) struct CallContext {
     pub(super) shown: ShownKeys,
     pub(super) failures: Arc<FailureLog>,
     /// When the lock was asked for, if anybody wants to know how long that took.
-    asked: Time,
+    pub(crate) asked: Time,
     attempts: AtomicU32,
     /// Whether the store has failed since its last answer. A lock warns once.
     failing: AtomicBool,

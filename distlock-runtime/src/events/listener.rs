@@ -126,6 +126,12 @@ pub enum LockEventKind {
     /// An idempotent call was dropped while its function ran. The next call may repeat the work: see [`OnDrop`](crate::OnDrop).
     #[non_exhaustive]
     Dropped {},
+    /// A call with `at_most_once` has left its key in doubt, or has found it so.
+    #[non_exhaustive]
+    InDoubt {
+        /// What the call did: `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, or `reran` its function.
+        outcome: &'static str,
+    },
     /// The function of an idempotent call has succeeded, but later calls won't get its result.
     #[non_exhaustive]
     NotSaved {
@@ -207,6 +213,7 @@ impl LockError {
             LockError::ForeignValue { .. } => "foreign_value",
             LockError::DifferentRequest { .. } => "different_request",
             LockError::UnreadableResult { .. } => "unreadable_result",
+            LockError::InDoubt { .. } => "in_doubt",
             LockError::Store { .. } => "store",
             LockError::Overloaded { .. } => "overloaded",
             LockError::NotInstalled => "not_installed",

@@ -19,6 +19,9 @@ pub(super) fn count(subject: Reporter<'_>, event: Event<'_>) {
         Event::Cancelled { waited: time } => waited("cancelled", time),
         Event::Replayed { waited: time } => waited("replayed", time),
         Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject).to_vec()).increment(1),
+        Event::InDoubt(outcome) => {
+            counter!("distlock_doubts_total", with(&labels(subject), "result", outcome)).increment(1)
+        }
         Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject).to_vec()).increment(1),
         // Each lock counts, however many a call has.
         event => subject.keys.iter().for_each(|_| count_one(&labels(subject), event)),
@@ -74,6 +77,7 @@ fn count_one(labels: &Labels, event: Event<'_>) {
         | Event::GaveUp { .. }
         | Event::Cancelled { .. }
         | Event::Dropped
+        | Event::InDoubt(_)
         | Event::NotSaved(_) => {}
     }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::leftover::{Leftover, Next};
 use super::release::release;
-use super::save::{give_up, save};
+use super::save::{give_up, save_or_renew};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
@@ -60,7 +60,7 @@ impl Releases {
         let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
         let subject = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save(store, &acquisition).await {
+        let is_saved = match save_or_renew(store, &acquisition).await {
             Ok(is_saved) => is_saved,
             Err(failed) if failed.is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now())) => {
                 give_up(store, &acquisition, &failed.error).await;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, join_all, select};
 use tokio::time::sleep;
 
-use super::Lease;
 use super::schedule::MOST_RENEWALS;
 use super::shared::Shared;
 use super::timing::Answer;
+use super::{Lease, Mark};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Lock, Renewed, StoreError};
@@ -29,7 +29,8 @@ pub(super) struct Renewals {
 struct Renewal {
     lease: Lease,
     due: Time,
-    /// How many of the lease's locks have had no answer yet.
+    marks: Vec<Arc<dyn Mark>>,
+    /// How many of the lease's locks and marks have had no answer yet.
     open: AtomicUsize,
     is_over: AtomicBool,
 }
@@ -42,11 +43,10 @@ impl Renewals {
         leases.sort_by_cached_key(magnitude);
         for batch in leases.chunk_by(|a, b| magnitude(a) == magnitude(b)).flat_map(|alike| alike.chunks(MOST_RENEWALS))
         {
-            let renewal = |(lease, due): &(Lease, Time)| Renewal {
-                lease: lease.clone(),
-                due: *due,
-                open: AtomicUsize::new(lease.request().keys.len()),
-                is_over: AtomicBool::new(false),
+            let renewal = |(lease, due): &(Lease, Time)| {
+                let marks = lease.marks();
+                let open = AtomicUsize::new(lease.request().keys.len() + marks.len());
+                Renewal { lease: lease.clone(), due: *due, marks, open, is_over: AtomicBool::new(false) }
             };
             let batch = batch.iter().map(renewal).collect();
             task::spawn(Renewals { shared: shared.clone(), sent: now, batch }.run());
@@ -72,7 +72,9 @@ impl Renewals {
                 self.answered(renewal, *key, answer);
             }
         };
-        let renewing = self.shared.store.renew(&locks, &answer);
+        let renewing = pin!(async {
+            join(self.shared.store.renew(&locks, &answer), self.refresh_marks(timeout)).await;
+        });
         if !has_pings {
             return renewing.await;
         }
@@ -91,6 +93,16 @@ impl Renewals {
                 self.answered(renewal, 0, Err(error.clone()));
             }
         }
+    }
+
+    async fn refresh_marks(&self, timeout: Duration) {
+        let mut refreshes = Vec::new();
+        for renewal in &self.batch {
+            for mark in &renewal.marks {
+                refreshes.push(async move { self.answered(renewal, 0, mark.refresh(timeout).await) });
+            }
+        }
+        join_all(refreshes).await;
     }
 
     /// Tells a dead connection from a slow store. A ping that times out makes the store replace its connection, and the next one that is

@@ -21,8 +21,8 @@ pub(super) struct SaveFailed {
 /// # Errors
 ///
 /// The locks of the call are renewed then, so that nobody else does the work meanwhile.
-pub(super) async fn save(store: &dyn Store, acquisition: &Acquisition) -> Result<bool, SaveFailed> {
-    match save_as(store, acquisition, None).await {
+pub(super) async fn save_or_renew(store: &dyn Store, acquisition: &Acquisition) -> Result<bool, SaveFailed> {
+    match save(store, acquisition, None).await {
         Ok(is_saved) => Ok(is_saved),
         Err(error) => {
             let timeout = acquisition.request.terms.command_timeout;
@@ -34,12 +34,12 @@ pub(super) async fn save(store: &dyn Store, acquisition: &Acquisition) -> Result
 
 /// Tries once to save a [`TOMBSTONE`] in place of a result that the store refuses, and reports what later calls get.
 pub(super) async fn give_up(store: &dyn Store, acquisition: &Acquisition, refusal: &StoreError) {
-    let has_tombstone = save_as(store, acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
+    let has_tombstone = save(store, acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
     acquisition.reporter().saving_refused(refusal, has_tombstone);
 }
 
-/// Saves the call's result, or `text` in its place.
-async fn save_as(store: &dyn Store, acquisition: &Acquisition, text: Option<&str>) -> Result<bool, StoreError> {
+/// Saves the result of an acquisition, or `text` in its place. If the lock isn't held, the key must be free and have no result.
+pub(crate) async fn save(store: &dyn Store, acquisition: &Acquisition, text: Option<&str>) -> Result<bool, StoreError> {
     let locks = acquisition.locks(acquisition.request.terms.command_timeout);
     let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else { return Ok(true) };
     let save = Save { result: text.unwrap_or(save.result), late: true, ..save };

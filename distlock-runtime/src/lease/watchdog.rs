@@ -180,6 +180,22 @@ impl Watchdog {
         }
     }
 
+    /// Counts as a release that is under way, until the result is dropped. So [`settled`](Self::settled) waits for work before a release.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn expect_release(&self) -> impl Send + use<> {
+        struct Expected(Arc<Shared>);
+
+        impl Drop for Expected {
+            fn drop(&mut self) {
+                self.0.lock().releasing -= 1;
+                self.0.settled.notify_waiters();
+            }
+        }
+
+        self.shared.lock().releasing += 1;
+        Expected(self.shared.clone())
+    }
+
     /// The result of a call of this process that isn't saved yet.
     pub(crate) fn unsaved_result(&self, key: &Key) -> Option<Arc<str>> {
         self.unsaved.find(key)

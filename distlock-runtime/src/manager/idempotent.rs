@@ -5,14 +5,14 @@ use serde::de::DeserializeOwned;
 
 use super::LockRequest;
 use crate::LockError;
-use crate::call::{Returned, by_outcome, of_prepared, run};
+use crate::call::{LeaseCell, Prepared, Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
 
 /// Asks for a lock under which some work is done once. [`LockRequest::idempotent`] makes it. Set the other options before that.
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct IdempotentRequest {
-    request: LockRequest,
+    pub(super) request: LockRequest,
     identity: Result<Identity, LockError>,
 }
 
@@ -59,7 +59,7 @@ impl IdempotentRequest {
 
     /// Returns the saved result of the key. If there is none, this runs `future` while the lock is held, and saves what it returns in an `Ok`.
     ///
-    /// An `Err` isn't saved, so the next call runs its `future`. If the lock is lost, nothing is saved.
+    /// An `Err` isn't saved, so the next call runs its `future`. [`at_most_once`](Self::at_most_once) prevents that.
     ///
     /// # Errors
     ///
@@ -75,10 +75,20 @@ impl IdempotentRequest {
         T: Serialize + DeserializeOwned,
         E: From<LockError>,
     {
+        self.run_with(None, future)
+    }
+
+    /// `lease` is where `future` finds its lease.
+    pub(super) fn run_with<T, E, F>(self, lease: Option<LeaseCell>, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>>,
+        T: Serialize + DeserializeOwned,
+        E: From<LockError>,
+    {
         let IdempotentRequest { request, identity } = self;
         let settling = by_outcome().saving(Returned::new().saving());
         let result_type = settling.result_type();
         let prepared = identity.and_then(|identity| request.prepare(Identity { result_type, ..identity }));
-        run(of_prepared(prepared), future, settling)
+        run(of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })), future, settling)
     }
 }

@@ -59,7 +59,7 @@ impl LockRequest {
         while !engine.is_closing() {
             let request = LockRequest { engine: engine.clone(), keys: keys.clone(), options };
             let (prepared, cell) = (request.prepare(Identity::default())?, LeaseCell::default());
-            let lease = || cell.get().cloned().unwrap_or_else(Lease::none);
+            let lease = || cell.get().map_or_else(Lease::none, |held| held.lease.clone());
             let prepared = Prepared { lease: Some(cell.clone()), ..prepared };
             let campaign = run(of_prepared(Ok(prepared)), async { Ok(task(lease()).await) }, by_outcome());
             match until_shutdown(&engine, &cell, pin!(campaign)).await {

@@ -4,10 +4,10 @@ use futures_util::future::Either;
 #[cfg(feature = "idempotent")]
 use serde::{Serialize, de::DeserializeOwned};
 
-#[cfg(feature = "idempotent")]
-use super::IdempotentRequest;
 use super::LockRequest;
 use super::finish::{Marked, Started, finish_on_drop};
+#[cfg(feature = "idempotent")]
+use super::{AtMostOnceRequest, IdempotentRequest};
 use crate::LockError;
 
 /// Tells what happens to a running function when its call is dropped, as after a timeout or when an HTTP client disconnects. In the
@@ -57,6 +57,14 @@ impl IdempotentRequest {
     }
 }
 
+#[cfg(feature = "idempotent")]
+impl<T, E> AtMostOnceRequest<'static, T, E> {
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<Self> {
+        DetachableRequest { request: self, on_drop }
+    }
+}
+
 impl DetachableRequest<LockRequest> {
     /// Runs `future` while the lock is held.
     ///
@@ -95,6 +103,27 @@ impl DetachableRequest<IdempotentRequest> {
         E: From<LockError> + Send + 'static,
     {
         self.run_by(future, IdempotentRequest::run)
+    }
+}
+
+#[cfg(feature = "idempotent")]
+impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
+    /// Returns the saved result, or runs `future` unless the key is in doubt.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`AtMostOnceRequest::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`OnDrop`].
+    pub fn run<F>(self, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: From<LockError> + Send + 'static,
+    {
+        self.run_by(future, AtMostOnceRequest::run)
     }
 }
 

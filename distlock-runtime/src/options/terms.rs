@@ -63,6 +63,10 @@ pub(crate) struct Terms {
     pub(crate) release: Release,
     /// For how long the result is kept, if it's saved.
     pub(crate) idempotent: Option<Duration>,
+    pub(crate) at_most_once: bool,
+    /// Set if the call can recover from doubt.
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    pub(crate) settle: Option<Duration>,
     pub(crate) leads: bool,
     pub(crate) is_of_job: bool,
     /// Never more than a third of the ttl, so that a lost answer leaves time for another try.
@@ -87,6 +91,8 @@ impl Terms {
             on_lost: OnLost::Cancel,
             release: Release::Confirmed,
             idempotent: None,
+            at_most_once: false,
+            settle: None,
             leads: false,
             is_of_job: false,
             command_timeout: Duration::ZERO,

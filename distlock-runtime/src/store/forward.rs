@@ -78,6 +78,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).list(prefix, timeout)
     }
 
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        (**self).list_marks(prefix, timeout)
+    }
+
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         (**self).revoke(lock)
     }

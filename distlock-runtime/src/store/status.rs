@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
-use futures_util::{Stream, stream};
+use futures_util::{Stream, TryFutureExt, stream};
 
 use super::{LockMode, StoreError};
 
@@ -62,8 +62,8 @@ pub struct SavedResult {
     pub expires: Option<SystemTime>,
 }
 
-/// The locks that a store lists, page by page. A page may be empty. The stream ends after an error.
-pub type Pages<'a> = Pin<Box<dyn Stream<Item = Result<Vec<LockStatus>, StoreError>> + Send + 'a>>;
+/// The locks or keys that a store lists, page by page. A page may be empty. The stream ends after an error.
+pub type Pages<'a, T = LockStatus> = Pin<Box<dyn Stream<Item = Result<Vec<T>, StoreError>> + Send + 'a>>;
 
 impl LockStatus {
     /// Describes a free lock, for a store. The other fields can be set afterwards.
@@ -99,17 +99,28 @@ impl SavedResult {
 }
 
 /// Reads one page after the other. `page` also returns the cursor of the next one, if there is one.
-pub(crate) fn paged<'a, C: Send + 'a, F>(first: C, mut page: impl FnMut(C) -> F + Send + 'a) -> Pages<'a>
+pub(crate) fn pages<'a, T, C: Send + 'a, F>(first: C, mut page: impl FnMut(C) -> F + Send + 'a) -> Pages<'a, T>
 where
-    F: Future<Output = Result<(Vec<LockStatus>, Option<C>), StoreError>> + Send + 'a,
+    F: Future<Output = Result<(Vec<T>, Option<C>), StoreError>> + Send + 'a,
 {
     Box::pin(stream::try_unfold(Some(first), move |cursor| {
         let page = cursor.map(&mut page);
         async move {
             let Some(page) = page else { return Ok(None) };
-            let (mut locks, next) = page.await?;
-            locks.retain(LockStatus::is_held);
-            Ok(Some((locks, next)))
+            page.await.map(Some)
         }
     }))
+}
+
+/// Reads pages of locks, and leaves out the free ones.
+pub(crate) fn paged<'a, C: Send + 'a, F>(first: C, mut page: impl FnMut(C) -> F + Send + 'a) -> Pages<'a>
+where
+    F: Future<Output = Result<(Vec<LockStatus>, Option<C>), StoreError>> + Send + 'a,
+{
+    pages(first, move |cursor| {
+        page(cursor).map_ok(|(mut locks, next)| {
+            locks.retain(LockStatus::is_held);
+            (locks, next)
+        })
+    })
 }

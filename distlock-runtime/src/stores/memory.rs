@@ -14,7 +14,7 @@ use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
-    StoreError, Unsupported, WaitEvent, each, paged,
+    StoreError, Unsupported, WaitEvent, each, is_mark, paged, pages,
 };
 use crate::sync::Mutex;
 
@@ -170,6 +170,13 @@ impl Store for MemoryStore {
                 self.state.lock().records.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
             let all = keys.iter().map(|key| self.step_of_one(key, |record, now| record.status(key, now)));
             Ok((all.filter(LockStatus::is_held).collect(), None))
+        })
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a, String> {
+        pages((), move |()| async move {
+            let state = self.state.lock();
+            Ok((state.records.keys().filter(|key| key.starts_with(prefix) && is_mark(key)).cloned().collect(), None))
         })
     }
 

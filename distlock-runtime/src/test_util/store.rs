@@ -3,11 +3,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio::sync::watch;
 
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released, Renewed,
-    Store, StoreError, Unsupported, WaitEvent,
+    Store, StoreError, Unsupported, WaitEvent, is_mark,
 };
 use crate::stores::memory::MemoryStore;
 
@@ -19,8 +20,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Faults are about requests. Each attempt to acquire a lock is one, and so is each release and each batch of renewals.
 #[derive(Clone, Debug, Default)]
 pub struct TestStore {
-    memory: Arc<MemoryStore>,
+    pub(super) memory: Arc<MemoryStore>,
     faults: Arc<Mutex<Faults>>,
+    /// Changes whenever a result is saved.
+    pub(super) saves: watch::Sender<()>,
+    /// Set for the lock manager of a call that is to crash. It says whether that has happened.
+    pub(super) has_crashed: Option<watch::Sender<bool>>,
 }
 
 type LostFn = dyn Fn(&str) + Send + Sync;
@@ -42,7 +47,8 @@ impl TestStore {
         TestStore::default()
     }
 
-    /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another second.
+    /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another second. A call with `wait` or
+    /// `retry` asks again, so give `u32::MAX` to keep the lock busy.
     pub fn refuse(&self, attempts: u32) {
         self.faults().refused = attempts;
     }
@@ -85,6 +91,9 @@ impl TestStore {
 
     /// Begins a request. Returns whether it will be answered.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
+        if self.has_crashed.as_ref().is_some_and(|has_crashed| *has_crashed.borrow()) {
+            return pending().await;
+        }
         let delay = {
             let mut faults = self.faults();
             if take(&mut faults.failing) {
@@ -112,8 +121,16 @@ impl TestStore {
         request: impl FnOnce(Answer<'a, T>) -> Boxed<'a, ()>,
     ) {
         let timeout = timeout(locks);
+        let saves = locks.iter().any(|lock| lock.save.is_some() && !is_mark(lock.key));
+        if let Some(has_crashed) = self.has_crashed.as_ref().filter(|_| saves) {
+            has_crashed.send_replace(true);
+        }
         let error = match self.begin(timeout).await {
-            Ok(true) => return request(answer).await,
+            Ok(true) => {
+                request(answer).await;
+                self.saves.send_if_modified(|()| saves);
+                return;
+            }
             Ok(false) => {
                 request(&|_, _| ()).await;
                 unanswered(timeout).await
@@ -217,6 +234,10 @@ impl Store for TestStore {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         self.memory.list(prefix, timeout)
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        self.memory.list_marks(prefix, timeout)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

@@ -32,17 +32,21 @@ impl Fingerprint {
 
     /// What the record with this token stores. With the salt, nobody sees that two records have the same card.
     pub(super) fn salted(&self, token: &str) -> String {
-        let hash = Sha256::new().chain_update(token).chain_update(self.digest).finalize();
-        hash.iter()
-            .flat_map(|byte| [byte >> 4, byte & 15])
-            .filter_map(|digit| char::from_digit(digit.into(), 16))
-            .collect()
+        hex(&Sha256::new().chain_update(token).chain_update(self.digest).finalize())
     }
 
     /// A fingerprint in clear also matches in another order. A hashed one can't.
     pub(super) fn matches_format_1(&self, stored: &RawValue) -> bool {
         stored.get() == self.in_format_1 || digest(stored).is_ok_and(|digest| digest == self.digest)
     }
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
 }
 
 fn digest<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<[u8; 32]> {

@@ -33,11 +33,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     }
     let mut record = Vec::with_capacity(256 + result.as_ref().map_or(0, |json| json.get().len()));
     member(&mut record, "error", error);
-    member(&mut record, "fingerprint", identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)));
-    member(&mut record, "format", Some(FORMAT));
-    member(&mut record, "function", identity.function);
-    member(&mut record, "keys", Some(keys(request)).filter(|keys| !keys.is_empty()));
-    member(&mut record, "name", identity.name.as_deref());
+    identity_members(&mut record, request, token);
     member(&mut record, "result", result);
     // No two calls save the same text, so a release that is repeated knows its own.
     member(&mut record, "token", Some(token));
@@ -45,7 +41,17 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     String::from_utf8(record).unwrap_or_default()
 }
 
-fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
+/// Adds the members that tell a call from others with the same key. `token` salts the fingerprint.
+pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &str) {
+    let identity = &request.identity;
+    member(record, "fingerprint", identity.fingerprint.as_ref().map(|fingerprint| fingerprint.salted(token)));
+    member(record, "format", Some(FORMAT));
+    member(record, "function", identity.function);
+    member(record, "keys", Some(keys(request)).filter(|keys| !keys.is_empty()));
+    member(record, "name", identity.name.as_deref());
+}
+
+pub(crate) fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, String> {
     match catch_unwind(AssertUnwindSafe(|| to_raw_value(value))) {
         Ok(Ok(json)) if json.get().len() > longest => {
             Err(format!("it has {} bytes as JSON, and at most {longest} can be saved", json.get().len()))
@@ -57,7 +63,7 @@ fn to_json<T: Serialize>(value: &T, longest: usize) -> Result<Box<RawValue>, Str
 }
 
 /// Adds a member to a JSON object, which it opens if it is the first.
-fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
+pub(crate) fn member(object: &mut Vec<u8>, name: &str, value: Option<impl Serialize>) {
     let Some(value) = value else { return };
     object.extend_from_slice(if object.is_empty() { b"{\"" } else { b",\"" });
     object.extend_from_slice(name.as_bytes());
@@ -75,7 +81,7 @@ fn keys(request: &Request) -> Vec<&str> {
 pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Result<T, LockError> {
     let key = || request.keys.given_first().to_string();
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
-    let record = Record(serde_json::from_str(saved).map_err(|error| unreadable(error.to_string()))?);
+    let record = Record::parse(saved).map_err(unreadable)?;
     if saved != TOMBSTONE
         && let Some(reason) = record.difference(request).map_err(unreadable)?
     {
@@ -84,11 +90,27 @@ pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Resul
     record.result().map_err(unreadable)
 }
 
-struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
+pub(crate) struct Record<'a>(BTreeMap<&'a str, &'a RawValue>);
 
 impl Record<'_> {
+    pub(crate) fn parse(text: &str) -> Result<Record<'_>, String> {
+        serde_json::from_str(text).map(Record).map_err(|error| error.to_string())
+    }
+
+    /// Returns the record that the same call would have saved for `result`.
+    pub(crate) fn resolved(&self, result: &RawValue) -> String {
+        let mut record = Vec::new();
+        for name in ["fingerprint", "format", "function", "keys", "name", "token"] {
+            member(&mut record, name, self.0.get(name));
+        }
+        member(&mut record, "resolved", Some(true));
+        member(&mut record, "result", Some(result));
+        record.push(b'}');
+        String::from_utf8(record).unwrap_or_default()
+    }
+
     /// How `request` differs from the one that has saved this record, if it does.
-    fn difference(&self, request: &Request) -> Result<Option<Cow<'static, str>>, String> {
+    pub(crate) fn difference(&self, request: &Request) -> Result<Option<Cow<'static, str>>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
             return Err(format!("it has format {format}, which needs a newer version of distlock"));
@@ -129,7 +151,7 @@ impl Record<'_> {
         }
     }
 
-    fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, member: &str) -> Result<Option<T>, String> {
         self.0.get(member).map(|json| parse(json.get())).transpose()
     }
 }

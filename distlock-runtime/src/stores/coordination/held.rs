@@ -6,10 +6,15 @@ use super::attempt::{OnRefusal, Outcome, ROUNDS, races};
 use super::registry::Record;
 use super::{CoordinatedStore, Node, Reply, Service};
 use crate::clock::Time;
-use crate::store::{Lock, LockMode, Released, Renewed, StoreError};
+use crate::store::{Lock, LockMode, Released, Renewed, StoreError, is_mark};
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
+        if is_mark(lock.key) && lock.save.is_some_and(|save| save.late) {
+            // Nobody waits for the key of a mark, so this needs no reads before.
+            let is_saved = Box::pin(self.lock_and_save(lock)).await?;
+            return Ok(if is_saved { Renewed::Extended } else { Renewed::Lost });
+        }
         self.keep_for_result(lock);
         let renewed = self.rewrite(lock, lock.save.is_some()).await?;
         if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
@@ -119,13 +124,19 @@ impl<S: Service> CoordinatedStore<S> {
             return Ok(false);
         }
         try_join_all(view.nodes.iter().map(|node| self.service.remove(plain, node))).await?;
+        self.lock_and_save(lock).await
+    }
+
+    /// Saves a result if its key is free and has none.
+    async fn lock_and_save(&self, lock: &Lock<'_>) -> Reply<bool> {
+        let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, ..*lock };
         let is_ours = matches!(self.attempt(plain, &OnRefusal::Never).await?, Outcome::Granted { .. });
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 
     /// A node stays while its result is unsaved, because it keeps others from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
-        if let Some(save) = lock.save {
+        if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
             self.registry.change(lock, |record| record.needed = Time::now().saturating_add(save.keep));
         }
     }

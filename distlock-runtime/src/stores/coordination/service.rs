@@ -78,6 +78,16 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Reply<(Vec<Listed>, Option<String>)>> + Send;
 
+    /// Lists some keys that have a result, and returns the cursor of the next ones. All marks with the prefix are among them.
+    fn results(
+        &self,
+        _prefix: &str,
+        _cursor: &str,
+        _timeout: Duration,
+    ) -> impl Future<Output = Reply<(Vec<String>, Option<String>)>> + Send {
+        ready(Ok((Vec::new(), None)))
+    }
+
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a result is saved. Returns when it breaks.

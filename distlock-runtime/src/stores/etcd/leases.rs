@@ -16,7 +16,7 @@ use super::client::{Client, TXN, lacks_lease};
 use super::layout::Layout;
 use super::messages::{Granted, LeaseRequest, Op, Txn, TxnAnswer};
 use crate::clock::Time;
-use crate::store::StoreError;
+use crate::store::{StoreError, is_mark};
 use crate::stores::coordination::Reply;
 use crate::sync::Mutex;
 
@@ -60,9 +60,10 @@ impl Leases {
     }
 
     /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
-    pub(super) fn reserve(&self, ttl: Duration, is_result: bool, layout: &Layout, time: Duration) -> Grant {
+    pub(super) fn reserve(&self, ttl: Duration, name: &str, layout: &Layout, time: Duration) -> Grant {
         let now = Time::now();
-        let class = (seconds(ttl), is_result || seconds(ttl) > HOUR);
+        let lease = seconds(ttl, is_mark(name));
+        let class = (lease, layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let most_keys = if self.client.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
         let is_usable = |shared: &&mut Shared| {
@@ -114,8 +115,11 @@ impl Grant {
 
 /// The length of a lease for a ttl. The rest is the time for which it can be shared. Up to half of that is rounded away, so that similar
 /// times have the same length.
-fn seconds(ttl: Duration) -> i64 {
-    let shared = (ttl / 10).min(Duration::from_secs(10)).max(ttl / 100).max(Duration::from_millis(500));
+///
+/// The lease of a mark is shared for 10 s at most, because its rest tells the mark's age.
+fn seconds(ttl: Duration, is_mark: bool) -> i64 {
+    let least = if is_mark { Duration::ZERO } else { ttl / 100 };
+    let shared = (ttl / 10).min(Duration::from_secs(10)).max(least).max(Duration::from_millis(500));
     let step = 1 << (shared.as_secs() / 2).max(1).ilog2();
     i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step).unwrap_or(i64::MAX)
 }
@@ -174,7 +178,7 @@ mod tests {
     #[test]
     fn a_lease_outlasts_its_ttl_by_a_little() {
         for (millis, expected) in [(100, 1), (800, 2), (30_000, 33), (600_000, 608), (86_400_000, 87_040)] {
-            assert_eq!(seconds(Duration::from_millis(millis)), expected);
+            assert_eq!(seconds(Duration::from_millis(millis), false), expected);
         }
     }
 }

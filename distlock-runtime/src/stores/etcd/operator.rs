@@ -34,10 +34,28 @@ pub(super) async fn keys(
     Ok((keys.into_iter().map(|key| Listed { key, view: None }).collect(), next))
 }
 
+/// Lists the keys that have a result, from the name `from` on.
+pub(super) async fn results(
+    client: &Client,
+    layout: &Layout,
+    (prefix, from): (&str, &str),
+    time: Duration,
+) -> Reply<(Vec<String>, Option<String>)> {
+    let first = layout.result(prefix).key;
+    let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
+    let read = Txn::of(vec![Range { limit: PAGE, keys_only: true, ..range }.get()]);
+    let found = client.call::<TxnAnswer>(TXN, &read, time).await?.take_range(0);
+    let names: Vec<_> = found.iter().map(|result| String::from_utf8_lossy(&result.key)).collect();
+    let next = names.last().filter(|_| i64::try_from(names.len()) == Ok(PAGE)).map(|last| format!("{last}\0"));
+    let folder = layout.result("").key;
+    Ok((names.iter().filter_map(|name| name.strip_prefix(&folder)).map(str::to_owned).collect(), next))
+}
+
+/// etcd rounds the rest of a lease down, so this adds a second.
 pub(super) async fn saved(client: &Client, lease: i64, time: Duration) -> Reply<SavedResult> {
     let left: TimeToLive =
         client.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseRequest { number: lease }, time).await?;
-    Ok(SavedResult::lasting((lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs()))))
+    Ok(SavedResult::lasting((lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1))))
 }
 
 pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -> Vec<Finding> {

@@ -56,7 +56,7 @@ impl Requests {
         let mut reserved = Vec::new();
         for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
-            reserved.push((self.leases.reserve(ttl, self.layout.is_result(&put.key), &self.layout, time), put));
+            reserved.push((self.leases.reserve(ttl, &put.key, &self.layout, time), put));
         }
         let mut listings = Vec::new();
         for (grant, put) in reserved {

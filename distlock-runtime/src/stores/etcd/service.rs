@@ -192,6 +192,10 @@ impl Service for Etcd {
         operator::keys(&self.client, &self.layout, (prefix, cursor), time).await
     }
 
+    async fn results(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+        operator::results(&self.client, &self.layout, (prefix, cursor), time).await
+    }
+
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         operator::diagnose(&self.client, &self.layout, time).await
     }

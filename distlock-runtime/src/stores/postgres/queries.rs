@@ -84,6 +84,8 @@ pub(super) struct Queries {
     pub(super) heartbeat: Query,
     pub(super) status: Query,
     pub(super) keys: Query,
+    pub(super) marks: Query,
+    pub(super) replace_mark: Query,
     pub(super) revoke: Query,
 }
 
@@ -127,6 +129,9 @@ impl Queries {
             heartbeat: Query::new(include_str!("sql/heartbeat.sql"), schema, &[TEXTS, TEXTS, TEXTS, NUMBER]),
             status: Query::new(include_str!("sql/status.sql"), schema, &[TEXTS]),
             keys: Query::new(include_str!("sql/keys.sql"), schema, &[TEXT, TEXT]),
+            marks: Query::new(include_str!("sql/marks.sql"), schema, &[TEXT, TEXT, TEXT]),
+            replace_mark: Query::new(include_str!("sql/replace_mark.sql"), schema, &[TEXT, TEXT, TEXT, NUMBER])
+                .saving(),
             revoke: Query::new(include_str!("sql/revoke.sql"), schema, &[TEXT, TEXTS]),
         }
     }

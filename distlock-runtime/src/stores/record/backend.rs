@@ -83,7 +83,7 @@ pub struct Found<V> {
 pub struct Change {
     /// The new text, which may have a saved result of 1 MiB. `None` deletes the record.
     pub record: Option<String>,
-    /// When the last lease ends. Keep it for [`Search::Held`].
+    /// When the last lease ends, or the mark of a call with `at_most_once`. Keep it for [`Search::Held`].
     pub held_until: u64,
     /// From when on the record may be deleted. Keep it for [`Search::Expired`].
     pub expires: u64,

@@ -14,7 +14,7 @@ use super::backend::{Backend, Change, Found, Reply, damaged};
 use super::format;
 use super::rules::{Now, Record};
 use crate::clock::Time;
-use crate::store::{Lock, StoreError};
+use crate::store::{Lock, StoreError, is_mark};
 use crate::stores::wait::waiters::Waiters;
 use crate::sync::Mutex;
 
@@ -108,7 +108,7 @@ impl<B: Backend> Steps<B> {
         for ((lock, Found { record, .. }), (before, after)) in keys {
             let is_swept = lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
             if before != after || is_swept {
-                if !self.write(lock, record.map(|(_, version)| version), change(before, after, now)).await? {
+                if !self.write(lock, record.map(|(_, version)| version), change(lock, before, after, now)).await? {
                     return Ok(Attempt::Conflict(lock.key));
                 }
                 *has_written = true;
@@ -140,9 +140,11 @@ enum Attempt<'a, T> {
     Conflict(&'a str),
 }
 
-fn change(before: &Record, after: &Record, now: Now) -> Change {
-    let held_until = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
+fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
+    let lease_end = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
+    // A mark counts as held, so that every backend can list it.
+    let held_until = if is_mark(lock.key) { expires } else { lease_end };
     Change {
         record: (expires > now.unix_micros).then(|| format::write(after)),
         held_until,

@@ -7,5 +7,5 @@ pub(super) mod renew;
 pub(super) mod native;
 pub(super) mod eval;
 pub(super) mod diagnose;
-mod inspect;
+pub(super) mod inspect;
 mod heartbeats;

@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 
 use crate::LockError;
 use crate::error::invalid;
+use crate::store::is_mark;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
@@ -52,7 +53,8 @@ impl Layout {
     /// The folder and the path of a result.
     pub(super) fn result(&self, key: &str) -> (String, String) {
         let folder = self.folder(Sha256::digest(key).first().copied().unwrap_or_default());
-        let path = format!("{folder}/{}", name(key));
+        // A list has to tell a mark's key from its name. No session owns a result, so that name may be long.
+        let path = format!("{folder}/{}", if is_mark(key) { escaped(key) } else { name(key) });
         (folder, path)
     }
 
@@ -73,9 +75,13 @@ pub(super) fn key_of(name: &str) -> Option<String> {
     (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
 }
 
-fn name(key: &str) -> String {
+fn escaped(key: &str) -> String {
     let (dot, rest) = key.strip_prefix('.').map_or(("", key), |rest| ("%2E", rest));
-    let mut name = format!("{dot}{}", utf8_percent_encode(rest, ESCAPED));
+    format!("{dot}{}", utf8_percent_encode(rest, ESCAPED))
+}
+
+fn name(key: &str) -> String {
+    let mut name = escaped(key);
     if name.len() > LONGEST_NAME {
         name.truncate(100);
         name.push_str(CUT);

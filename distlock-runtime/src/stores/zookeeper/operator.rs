@@ -36,6 +36,16 @@ pub(super) async fn keys(client: &Client, layout: &Layout) -> Result<Vec<Listed>
     Ok(keys)
 }
 
+/// Lists the keys of the results in a folder, unless their names were cut.
+pub(super) async fn results(client: &Client, folder: &str) -> Result<Vec<String>, Error> {
+    let (synced, listed) = (client.sync("/"), client.list_children(folder));
+    synced.await?;
+    match listed.await {
+        Err(Error::NoNode) => Ok(Vec::new()),
+        names => Ok(names?.iter().filter_map(|name| key_of(name)).collect()),
+    }
+}
+
 pub(super) async fn diagnose(session: &Session, ensemble: &Ensemble, time: Duration) -> Vec<Finding> {
     let config = timeout(time, session.client.get_data("/zookeeper/config")).await.ok().and_then(Result::ok);
     let replicas = match config {

@@ -245,6 +245,15 @@ impl Service for ZooKeeper {
         Ok((send(&connection, time, operator::keys(&connection.client.client, &self.ensemble.layout)).await?, None))
     }
 
+    /// Each page is one folder, and the cursor is its number.
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+        let number: u8 = cursor.parse().unwrap_or_default();
+        let connection = self.connection(time).await?;
+        let folder = self.ensemble.layout.folder(number);
+        let keys = send(&connection, time, operator::results(&connection.client.client, &folder)).await?;
+        Ok((keys, number.checked_add(1).map(|next| next.to_string())))
+    }
+
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         match self.connection(time).await {
             Ok(connection) => operator::diagnose(&connection.client, &self.ensemble, time).await,

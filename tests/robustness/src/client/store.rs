@@ -227,6 +227,10 @@ impl Store for ClientStore {
         self.store.list(prefix, timeout)
     }
 
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        self.inner.list_marks(prefix, timeout)
+    }
+
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         self.store.revoke(lock)
     }

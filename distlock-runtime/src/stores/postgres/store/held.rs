@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tokio_postgres::types::ToSql;
 
 use super::{PostgresStore, millis};
-use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError};
+use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError, is_mark};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
@@ -101,6 +101,9 @@ impl PostgresStore {
     ) -> Result<Vec<usize>, StoreError> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
+            if result.is_some() && is_mark(lock.key) {
+                self.query(&self.queries.replace_mark, &[&lock.key, &lock.token, &result, &keep], time).await?;
+            }
             let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
             let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
             let query = match result {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::from_redis_value_ref;
 
 use crate::key::{decode_hash_tag, encode_hash_tag};
-use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
+use crate::store::{Holder, Lock, LockMode, LockStatus, MARK_SUFFIX, SavedResult, StoreError, Waiter};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::protocol::value::{holder, owner};
@@ -16,6 +16,13 @@ const COUNT: u64 = 1_000;
 
 /// A kind of share, a value, and the milliseconds that are left.
 type Callers = Vec<(String, Vec<u8>, i64)>;
+
+/// What a scan looks for.
+#[derive(Clone, Copy)]
+pub(crate) struct Pattern<'a> {
+    pub(crate) prefix: &'a str,
+    pub(crate) is_of_marks: bool,
+}
 
 impl Connection {
     /// Runs `STATUS` or `REVOKE`.
@@ -37,20 +44,22 @@ impl Connection {
         Ok(status)
     }
 
-    /// Returns the keys of some locks, and the cursor of the next ones, which is 0 after the last.
+    /// Returns the keys of some locks or marks, and the cursor of the next ones, which is 0 after the last.
     pub(crate) async fn scan(
         &self,
-        prefix: &str,
+        Pattern { prefix, is_of_marks }: Pattern<'_>,
         cursor: u64,
         timeout: Duration,
     ) -> Result<(u64, Vec<String>), StoreError> {
         let names = format!("{}{{", self.endpoint.prefix);
-        let pattern = format!("{}*}}", literal(&format!("{names}{}", encode_hash_tag(prefix))));
+        let (suffix, end) = if is_of_marks { (MARK_SUFFIX, "}:result") } else { ("", "}") };
+        let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));
+        let pattern = format!("{start}*{}{end}", encode_hash_tag(suffix));
         let scan = Command::new("SCAN").number(cursor).arg("MATCH").arg(&pattern).arg("COUNT").number(COUNT);
         let answer = self.send(&scan, timeout).await.map_err(|error| self.explain(error))?;
         let (next, found): (u64, Vec<Vec<u8>>) = from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
         let key =
-            |name: &Vec<u8>| Some(decode_hash_tag(str::from_utf8(name).ok()?.strip_prefix(&names)?.strip_suffix('}')?));
+            |name: &Vec<u8>| Some(decode_hash_tag(str::from_utf8(name).ok()?.strip_prefix(&names)?.strip_suffix(end)?));
         Ok((next, found.iter().filter_map(key).collect()))
     }
 }

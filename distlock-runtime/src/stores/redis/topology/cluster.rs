@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
 use self::topology::{GRACE, Topology};
-use super::list::{about, list};
+use super::list::{about, list, list_marks};
 use super::part::{Part, slot};
 use super::server::Server;
 use super::store::Servers;
@@ -250,6 +250,11 @@ impl Servers for Cluster {
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
         let pages = self.topology.connect().map_ok(move |()| list(self.topology.owners(), 0, prefix, timeout, status));
+        Box::pin(pages.try_flatten_stream())
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        let pages = self.topology.connect().map_ok(move |()| list_marks(self.topology.owners(), prefix, timeout));
         Box::pin(pages.try_flatten_stream())
     }
 

@@ -1,11 +1,12 @@
-//! Lists the locks of one server after the other.
+//! Lists the locks or marks of one server after the other.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::store::{Lock, LockStatus, Pages, StoreError, paged};
+use crate::store::{Lock, LockStatus, Pages, StoreError, paged, pages};
+use crate::stores::redis::operations::inspect::Pattern;
 
 /// How many scripts are in flight. A renewal on the same server waits for no more than these.
 const PIPELINE: usize = 64;
@@ -15,7 +16,7 @@ pub(super) trait Scan {
     /// Returns the next cursor, which is 0 at the end, and some keys.
     fn scan_keys(
         &self,
-        prefix: &str,
+        pattern: Pattern<'_>,
         cursor: u64,
         timeout: Duration,
     ) -> impl Future<Output = Result<(u64, Vec<String>), StoreError>> + Send;
@@ -43,18 +44,29 @@ where
     F: Future<Output = Result<LockStatus, StoreError>> + Send + 'a,
 {
     paged(Cursor { servers, scan: 0, spare, seen: HashSet::new() }, move |mut cursor| async move {
-        let keys = cursor.next_keys(prefix, timeout).await?;
+        let keys = cursor.next_keys(Pattern { prefix, is_of_marks: false }, timeout).await?;
         let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
         let locks = found.filter(|found| std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign)));
         Ok((locks.try_collect().await?, (!cursor.servers.is_empty()).then_some(cursor)))
     })
 }
 
+pub(super) fn list_marks<'a, S: Scan + Send + Sync + 'a>(
+    servers: Vec<S>,
+    prefix: &'a str,
+    timeout: Duration,
+) -> Pages<'a, String> {
+    pages(Cursor { servers, scan: 0, spare: 0, seen: HashSet::new() }, move |mut cursor| async move {
+        let keys = cursor.next_keys(Pattern { prefix, is_of_marks: true }, timeout).await?;
+        Ok((keys, (!cursor.servers.is_empty()).then_some(cursor)))
+    })
+}
+
 impl<S: Scan> Cursor<S> {
-    async fn next_keys(&mut self, prefix: &str, timeout: Duration) -> Result<Vec<String>, StoreError> {
+    async fn next_keys(&mut self, pattern: Pattern<'_>, timeout: Duration) -> Result<Vec<String>, StoreError> {
         let Some(server) = self.servers.last() else { return Ok(Vec::new()) };
         let mut keys;
-        (self.scan, keys) = match server.scan_keys(prefix, self.scan, timeout).await {
+        (self.scan, keys) = match server.scan_keys(pattern, self.scan, timeout).await {
             Ok(found) => found,
             Err(error) => {
                 self.spare = self.spare.checked_sub(1).ok_or(error)?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tracing::warn;
 
 use self::release::released;
-use super::list::{about, list};
+use super::list::{about, list, list_marks};
 use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
@@ -367,6 +367,10 @@ impl Servers for Server {
             timeout,
             move |key| async move { self.inspect(&STATUS, &about(&key, timeout)).await },
         )
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        list_marks(vec![self], prefix, timeout)
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {

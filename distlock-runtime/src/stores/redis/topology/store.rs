@@ -67,6 +67,8 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a>;
 
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String>;
+
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Raises the last fencing tokens of locks that are in one slot.
@@ -296,6 +298,10 @@ impl<S: Servers> Store for RedisStore<S> {
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         self.servers.list(prefix, timeout)
+    }
+
+    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        self.servers.list_marks(prefix, timeout)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

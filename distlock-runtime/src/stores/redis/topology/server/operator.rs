@@ -8,12 +8,18 @@ use futures_util::future::join_all;
 use super::Server;
 use crate::store::{Finding, StoreError};
 use crate::stores::redis::operations::diagnose::Replication;
+use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::topology::list::Scan;
 
 impl<S: Borrow<Server> + Sync> Scan for S {
-    async fn scan_keys(&self, prefix: &str, cursor: u64, timeout: Duration) -> Result<(u64, Vec<String>), StoreError> {
+    async fn scan_keys(
+        &self,
+        pattern: Pattern<'_>,
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<(u64, Vec<String>), StoreError> {
         let server: &Server = self.borrow();
-        let scan = async || server.connection(server.connect_timeout).await?.scan(prefix, cursor, timeout).await;
+        let scan = async || server.connection(server.connect_timeout).await?.scan(pattern, cursor, timeout).await;
         match scan().await {
             Err(error) if error.is_interrupted() => scan().await,
             found => found,

@@ -1,0 +1,231 @@
+//! One attempt of an at-most-once call, and what becomes of its mark.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::format::{CLEARED, OwnMark, StoredMark};
+use super::slot::Slot;
+use crate::call::guard::LockGuard;
+use crate::clock::Time;
+use crate::lease::{Lease, Mark};
+use crate::store::{Boxed, Renewed, StoreError};
+use crate::sync::Mutex;
+use crate::{LockError, events, task};
+
+pub(crate) struct Attempt {
+    pub(super) lease: Lease,
+    pub(super) slot: Slot,
+    mark: OwnMark,
+    phase: Mutex<Phase>,
+    /// The text of an earlier attempt's mark, if this call has found one.
+    found: Mutex<Option<String>>,
+    refusal: Mutex<Option<LockError>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The store has no mark of this attempt, and gets none.
+    Unmarked,
+    /// The store may have the mark. The body hasn't started, or has returned a definite error.
+    NoEffect,
+    Running,
+    /// The body or `recover` has ended, and may have had an effect.
+    Ended,
+    /// The mark stays as it is.
+    Closed,
+}
+
+impl Attempt {
+    /// Gives the guard of an at-most-once call its attempt. Returns `None` for any other call.
+    pub(crate) fn attach(guard: &mut LockGuard) -> Option<Arc<Attempt>> {
+        let lease = guard.lease();
+        let request = lease.request();
+        let key = request.result_key().filter(|_| request.terms.at_most_once)?;
+        let root = lease.root_of(key);
+        let locks = root.acquisition().locks(Duration::ZERO);
+        let token = locks.iter().find(|lock| lock.key == key.as_str()).map_or("", |lock| lock.token);
+        let attempt = Arc::new(Attempt {
+            lease: lease.clone(),
+            slot: Slot::of(guard.engine().clone(), request),
+            mark: OwnMark::new(request, token),
+            phase: Mutex::new(Phase::Unmarked),
+            found: Mutex::default(),
+            refusal: Mutex::default(),
+        });
+        // Each renewal from now on refreshes the mark. An earlier one was sent before the mark's first write.
+        root.add_mark(Arc::downgrade(&attempt) as Weak<dyn Mark>);
+        guard.mark = Some(attempt.clone());
+        Some(attempt)
+    }
+
+    /// Writes the mark of this attempt. If an earlier attempt has left one, this returns that instead, unless it is the `settled` one.
+    pub(super) async fn write_mark(&self, settled: Option<&str>) -> Result<Option<StoredMark>, StoreError> {
+        let before = self.enter(Phase::NoEffect);
+        if before == Phase::Unmarked && settled.is_none() {
+            if self.slot.create(self.mark.text(true), self.mark.keep).await? {
+                return Ok(None);
+            }
+            if let Some(earlier) = self.slot.read().await? {
+                return Ok(Some(self.note_earlier(earlier, before)));
+            }
+        }
+        let mut earlier = None;
+        let replace = |stored: Option<&str>| {
+            let other = stored.filter(|text| !self.mark.is(text) && Some(*text) != settled);
+            earlier = other.and_then(|text| StoredMark::parse(text.to_owned()));
+            earlier.is_none().then(|| self.mark.text(true))
+        };
+        self.slot.swap(self.slot.timeout(), self.mark.keep, replace).await?;
+        Ok(earlier.map(|earlier| self.note_earlier(earlier, before)))
+    }
+
+    fn note_earlier(&self, earlier: StoredMark, phase: Phase) -> StoredMark {
+        self.enter(phase);
+        *self.found.lock() = Some(earlier.text.clone());
+        earlier
+    }
+
+    /// Returns the phase before.
+    pub(super) fn enter(&self, phase: Phase) -> Phase {
+        std::mem::replace(&mut *self.phase.lock(), phase)
+    }
+
+    fn phase(&self) -> Phase {
+        *self.phase.lock()
+    }
+
+    pub(super) fn refuse(&self, error: LockError) {
+        *self.refusal.lock() = Some(error);
+    }
+
+    pub(super) fn report(&self, outcome: &'static str, text: &str) {
+        // The caller may be unwinding, and a second panic would abort the process.
+        let _ = events::contained(|| self.lease.acquisition().reporter().doubt(outcome, text));
+    }
+
+    /// Clears the mark if the attempt had no effect or its result is saved. Otherwise it notes the end, from which `settle` counts.
+    async fn write_end(&self) -> Result<(), StoreError> {
+        let request = self.lease.request();
+        let timeout = self.slot.timeout();
+        let had_no_effect = self.phase() == Phase::NoEffect;
+        let key = request.lock(request.keys.given_first(), "", timeout);
+        let is_saved = !had_no_effect && self.slot.engine.store.result(key).await?.is_some();
+        let end = |stored: Option<&str>| {
+            let is_ours = stored.is_none_or(|text| self.mark.is(text));
+            let is_recovered = is_saved && stored == self.found.lock().as_deref();
+            if is_recovered || is_ours && (had_no_effect || is_saved) {
+                Some(CLEARED.to_owned())
+            } else {
+                is_ours.then(|| self.mark.text(false))
+            }
+        };
+        self.slot.swap(timeout, self.mark.keep, end).await?;
+        self.enter(Phase::Closed);
+        Ok(())
+    }
+
+    /// Tries to close the mark `until` some time. Returns `false` if a later try may succeed.
+    async fn close_until(&self, until: Time) -> bool {
+        loop {
+            let Err(error) = self.write_end().await else { return true };
+            if !error.is_transient() || self.slot.engine.pause_after(&error, &self.slot.request, until).await.is_err() {
+                self.report(
+                    "left",
+                    "the end of the attempt couldn't be saved in its mark, so the key may stay in doubt",
+                );
+                return true;
+            }
+            if Time::now() >= until {
+                return false;
+            }
+        }
+    }
+}
+
+impl Mark for Attempt {
+    fn refresh(&self, timeout: Duration) -> Boxed<'_, Result<Renewed, StoreError>> {
+        Box::pin(async move {
+            if !matches!(self.phase(), Phase::NoEffect | Phase::Running) {
+                return Ok(Renewed::Extended);
+            }
+            let mut is_replaced = false;
+            // The phase is read under the mark's lock, so this never undoes the attempt's end.
+            let rewrite = |stored: Option<&str>| {
+                let phase = self.phase();
+                let is_ours = stored.map_or(phase == Phase::Running, |text| self.mark.is(text));
+                is_replaced = phase == Phase::Running && !is_ours;
+                (is_ours && matches!(phase, Phase::NoEffect | Phase::Running)).then(|| self.mark.text(true))
+            };
+            self.slot.swap(timeout, self.mark.keep, rewrite).await?;
+            Ok(if is_replaced { Renewed::Lost } else { Renewed::Extended })
+        })
+    }
+
+    fn outlive_lease(self: Arc<Self>) {
+        let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() else { return };
+        task::spawn_on(&runtime, async move {
+            // A body that is cancelled is gone by then.
+            let mut pause = Duration::from_millis(10);
+            loop {
+                tokio::time::sleep(pause).await;
+                if self.phase() != Phase::Running
+                    || matches!(self.refresh(self.slot.timeout()).await, Ok(Renewed::Lost))
+                {
+                    return;
+                }
+                pause = self.lease.request().terms.ttl / 3;
+            }
+        });
+    }
+
+    fn is_refused(&self) -> bool {
+        self.refusal.lock().is_some()
+    }
+
+    fn take_refusal(&self) -> Option<LockError> {
+        self.refusal.lock().take()
+    }
+
+    fn body_ended(&self, has_result: bool) {
+        let expires_first = Some(self.mark.keep) == self.lease.request().terms.idempotent;
+        match (self.phase(), has_result) {
+            (Phase::Running, true) => {
+                self.enter(if expires_first { Phase::Closed } else { Phase::Ended });
+            }
+            (Phase::Running, false) => {
+                self.enter(Phase::Ended);
+                self.report("left", "the function has ended without a result, so the key is in doubt");
+            }
+            (Phase::Unmarked, true) => {
+                self.enter(Phase::Ended);
+                self.report("recovered", "the key was in doubt, and `recover` has found the result");
+            }
+            _ => {}
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        !matches!(self.phase(), Phase::Unmarked | Phase::Closed)
+    }
+
+    fn close(&self) -> Boxed<'_, Result<(), StoreError>> {
+        Box::pin(self.write_end())
+    }
+
+    fn close_in_background(self: Arc<Self>, guard: Box<dyn Send>) {
+        let watchdog = &self.slot.engine.watchdog;
+        let Ok(runtime) = watchdog.ensure_running().cloned() else { return };
+        // An outer call must not release the key before, either. These are dropped in their order.
+        let outer: Vec<_> = self.lease.roots().into_iter().filter_map(Lease::retain).collect();
+        let locks = (guard, outer, watchdog.expect_release());
+        task::spawn_on(&runtime, async move {
+            let start = Time::now();
+            let is_over = self.close_until(start.saturating_add(self.lease.remaining())).await;
+            drop(locks);
+            // A mark that stays running only delays a recovery. One that isn't cleared is a false doubt.
+            if !is_over && self.phase() == Phase::NoEffect {
+                self.close_until(start.saturating_add(self.mark.keep)).await;
+            }
+        });
+    }
+}

@@ -1,0 +1,148 @@
+//! The place of a key's mark in the store: create, read, and compare-and-swap, built from what every store with results can do.
+//!
+//! A store saves a result only for the holder of the key's lock. So a swap acquires the lock of the mark's key, reads the mark, and saves
+//! the new text with the release. A request of a swap that arrives late finds that lock gone, and changes nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::format::{CLEARED, StoredMark, mark_key};
+use crate::call::engine::Engine;
+use crate::clock::{Time, wall_time};
+use crate::lease::{release, save};
+use crate::options::Terms;
+use crate::request::{Acquisition, CallResult, Request};
+use crate::store::{Acquired, Cause, Lock, StoreError};
+
+/// For how long a cleared mark is kept. Meanwhile the store refuses a [`Slot::create`] that was still on its way.
+const CLEARED_KEEP: Duration = Duration::from_secs(60);
+
+const NOT_REPLACED: &str = "`Store::release` didn't save the mark in place of the key's earlier result";
+
+/// How many marks a lock manager remembers to have seen.
+const MAX_SEEN_MARKS: usize = 10_000;
+
+pub(super) struct Slot {
+    pub(super) engine: Arc<Engine>,
+    /// The request for the lock of the mark's key.
+    pub(super) request: Arc<Request>,
+}
+
+impl Slot {
+    pub(super) fn of(engine: Arc<Engine>, call: &Request) -> Slot {
+        let key = mark_key(call.keys.given_first().as_str());
+        let terms = Terms { fencing_token: false, ..call.terms };
+        Slot { engine, request: Arc::new(call.part(key.into(), &terms)) }
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.request.terms.command_timeout
+    }
+
+    /// Saves a mark in one request if the key has none, not even a cleared one. Returns whether it did.
+    pub(super) async fn create(&self, text: String, keep: Duration) -> Result<bool, StoreError> {
+        // A store may take the lock for this.
+        let mut lock = SlotLock::new(self);
+        let is_created = save(&*self.engine.store, &lock.saving(text, keep), None).await?;
+        lock.is_free = true;
+        Ok(is_created)
+    }
+
+    pub(super) async fn read(&self) -> Result<Option<StoredMark>, StoreError> {
+        Ok(self.engine.store.result(self.about(self.timeout())).await?.and_then(StoredMark::parse))
+    }
+
+    /// Replaces the mark by the text that `change` returns for it. Returns `false` if `change` has returned none.
+    ///
+    /// Each request takes at most `timeout`.
+    pub(super) async fn swap(
+        &self,
+        timeout: Duration,
+        keep: Duration,
+        change: impl FnOnce(Option<&str>) -> Option<String>,
+    ) -> Result<bool, StoreError> {
+        let store = &*self.engine.store;
+        let mut lock = SlotLock::new(self);
+        lock.acquisition.note_time();
+        let acquired = store.acquire(&lock.acquisition.locks(timeout)).await?;
+        if let Acquired::Refused(refusal) = acquired {
+            lock.is_free = !refusal.unsettled;
+            return Err(StoreError::transient("another request is changing the mark"));
+        }
+        let old = store.result(self.about(timeout)).await?;
+        let Some(new) = change(old.as_deref()) else { return lock.release(None, timeout).await.map(|_| false) };
+        let keep = if new == CLEARED { CLEARED_KEEP } else { keep };
+        let is_repeated = old.as_ref() == Some(&new);
+        if !lock.release(Some((new, keep)), timeout).await? {
+            return Err(StoreError::transient(NOT_REPLACED));
+        }
+        // A store of the application may keep the first result of a key, and still answer that it has saved.
+        if old.is_some() && !is_repeated && store.result(self.about(timeout)).await? == old {
+            return Err(StoreError::permanent(NOT_REPLACED));
+        }
+        Ok(true)
+    }
+
+    /// Returns a lower bound for the time since a mark was written.
+    ///
+    /// The rest of the mark's time in the store tells that. A store may round it up, or not tell it. Then the time counts for which this
+    /// lock manager has seen the mark unchanged.
+    pub(super) async fn age(&self, mark: &StoredMark) -> Result<Duration, StoreError> {
+        let before = wall_time();
+        let expires = match self.engine.store.status(self.about(self.timeout())).await {
+            Ok(status) => status.result.and_then(|result| result.expires),
+            Err(error) if error.is(Cause::NotImplemented) => None,
+            Err(error) => return Err(error),
+        };
+        // The store has added the rest to this process's wall clock, which may have been set meanwhile.
+        let rest = expires.map(|expires| expires.duration_since(before.min(wall_time())).unwrap_or_default());
+        Ok(mark.keep.saturating_sub(rest.unwrap_or(Duration::MAX)).max(self.seen_for(mark)))
+    }
+
+    fn seen_for(&self, mark: &StoredMark) -> Duration {
+        let now = Time::now();
+        let mut seen = self.engine.seen_marks.lock();
+        if seen.len() >= MAX_SEEN_MARKS {
+            seen.clear();
+        }
+        now.saturating_since(*seen.entry(mark.text.clone()).or_insert(now))
+    }
+
+    fn about(&self, timeout: Duration) -> Lock<'_> {
+        self.request.lock(self.request.keys.first(), "", timeout)
+    }
+}
+
+/// The lock of a mark's key. If this is dropped before it is known to be free, the watchdog releases it.
+struct SlotLock<'a> {
+    engine: &'a Engine,
+    acquisition: Acquisition,
+    is_free: bool,
+}
+
+impl SlotLock<'_> {
+    fn new(slot: &Slot) -> SlotLock<'_> {
+        SlotLock { engine: &slot.engine, acquisition: Acquisition::new(slot.request.clone()), is_free: false }
+    }
+
+    fn saving(&self, text: String, keep: Duration) -> Acquisition {
+        let key = self.acquisition.request.keys.first().clone();
+        self.acquisition.saving(Some(CallResult::new(key, text, keep)))
+    }
+
+    /// Returns whether the lock was still held, and so whether the mark was saved.
+    async fn release(mut self, mark: Option<(String, Duration)>, timeout: Duration) -> Result<bool, StoreError> {
+        let acquisition = mark.map_or_else(|| self.acquisition.clone(), |(text, keep)| self.saving(text, keep));
+        let released = release(&*self.engine.store, &acquisition, timeout).await?.released;
+        self.is_free = released.settled;
+        Ok(released.held)
+    }
+}
+
+impl Drop for SlotLock<'_> {
+    fn drop(&mut self) {
+        if !self.is_free {
+            self.engine.watchdog.release(self.acquisition.clone());
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The options `at_most_once`, `definite` and `recover`, without the attribute.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::IdempotentRequest;
+use crate::LockError;
+use crate::call::LeaseCell;
+use crate::call::at_most_once::Gate;
+
+type Definite<'a, E> = Box<dyn Fn(&E) -> bool + Send + 'a>;
+type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
+
+/// Asks for a lock under which some work begins at most once, also after a crash. [`IdempotentRequest::at_most_once`] makes it.
+///
+/// # Examples
+///
+/// ```
+/// use distlock::{LockError, LockManager, OnDrop};
+/// use std::time::Duration;
+///
+/// #[derive(Debug, thiserror::Error)]
+/// enum PayError {
+///     #[error(transparent)]
+///     Lock(#[from] LockError),
+///     #[error("the card was declined")]
+///     Declined,
+/// }
+/// # async fn charge(id: u64) -> Result<String, PayError> { Ok("receipt".to_owned()) }
+/// # async fn find_charge(id: u64) -> Result<Option<String>, PayError> { Ok(None) }
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), PayError> {
+/// # let locks = LockManager::in_memory();
+/// let receipt = locks
+///     .lock("order:42")
+///     .wait(Duration::from_secs(60))
+///     .idempotent(Duration::from_secs(86_400))
+///     .at_most_once()
+///     .definite(|error| matches!(error, PayError::Declined))
+///     .recover(Duration::from_secs(20), || find_charge(42))
+///     .on_drop(OnDrop::Finish)
+///     .run(charge(42))
+///     .await?;
+/// # Ok(()) }
+/// ```
+#[must_use = "nothing runs until `run` is awaited"]
+pub struct AtMostOnceRequest<'a, T, E> {
+    request: IdempotentRequest,
+    definite: Option<Definite<'a, E>>,
+    recover: Option<Recover<'a, T, E>>,
+}
+
+impl IdempotentRequest {
+    /// Has the store confirm a mark before the work starts. If the work then ends without a result, by a crash, a lost lock, a drop or an
+    /// `Err`, the key is in doubt: later calls fail with [`LockError::InDoubt`], and don't run.
+    ///
+    /// Set the fingerprint and the name before this.
+    pub fn at_most_once<'a, T, E>(mut self) -> AtMostOnceRequest<'a, T, E> {
+        self.request.options = self.request.options.at_most_once();
+        AtMostOnceRequest { request: self, definite: None, recover: None }
+    }
+}
+
+impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
+    /// Sets which errors prove that the work has had no effect, such as a declined card. They leave no doubt, so the next call runs.
+    pub fn definite(self, is_definite: impl Fn(&E) -> bool + Send + 'a) -> Self {
+        AtMostOnceRequest { definite: Some(Box::new(is_definite)), ..self }
+    }
+
+    /// Sets how to find out what has become of an attempt in doubt. `recover` runs under the lease, and may run several times.
+    ///
+    /// `Some` is saved and returned. `None` lets the work run, but only once `settle` has passed since the earlier attempt could last have been
+    /// running. Until then the call asks again within its `wait`, and then fails with a transient [`LockError::InDoubt`]. An `Err` is returned,
+    /// and keeps the doubt.
+    ///
+    /// `settle` is the longest time from a request until `recover` can find its effect. Range: up to 24 h.
+    pub fn recover<F>(mut self, settle: Duration, mut recover: impl FnMut() -> F + Send + 'a) -> Self
+    where
+        F: Future<Output = Result<Option<T>, E>> + Send + 'a,
+    {
+        self.request.request.options = self.request.request.options.settle(settle);
+        AtMostOnceRequest { recover: Some(Box::new(move || recover().boxed())), ..self }
+    }
+
+    /// Returns the saved result of the key. If there is none and the key isn't in doubt, this runs `future`, and saves what it returns in an `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`IdempotentRequest::run`] and of `recover`, and [`LockError::InDoubt`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the returned future is dropped while `future` runs, the key is in doubt. [`on_drop`](Self::on_drop) prevents that.
+    pub async fn run<F>(self, future: F) -> Result<T, E>
+    where
+        F: Future<Output = Result<T, E>>,
+        T: Serialize + DeserializeOwned,
+        E: From<LockError>,
+    {
+        let AtMostOnceRequest { request, definite, mut recover } = self;
+        let cell = LeaseCell::default();
+        let held = cell.clone();
+        let gated = async move {
+            let mut gate = Gate::new(held.get().and_then(|held| held.attempt.clone()), false);
+            while gate.needs_recovery().await {
+                if let Some(recover) = &mut recover
+                    && let Some(found) = recover().await?
+                {
+                    return Ok(found);
+                }
+            }
+            let returned = future.await;
+            if let (Err(error), Some(is_definite)) = (&returned, definite)
+                && is_definite(error)
+            {
+                gate.had_no_effect();
+            }
+            returned
+        };
+        request.run_with(Some(cell), gated).await
+    }
+}
+
+impl<T, E> fmt::Debug for AtMostOnceRequest<'_, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AtMostOnceRequest").field("request", &self.request).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,92 @@
+//! Finding the keys in doubt, and ending a doubt.
+
+use std::pin::Pin;
+
+use serde::Serialize;
+
+use crate::call::at_most_once::Doubt;
+use crate::key::Key;
+use crate::store::StoreError;
+use crate::{Lease, LockError, LockManager};
+
+impl LockManager {
+    /// Lists the keys in doubt that begin with `prefix`, the oldest first.
+    ///
+    /// This looks at every key with that prefix that a call with `at_most_once` has used within its `idempotent` time. So call it from a job or
+    /// by hand, and not in each request.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Store`] if the store can't be reached, or refuses the request.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let pay = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let timeout: Result<u32, Box<dyn std::error::Error>> = pay().run(async { Err("no answer".into()) }).await;
+    ///
+    /// assert_eq!(locks.doubts("order:").await?[0].key, "order:42");
+    /// locks.resolve("order:42", &7).await?; // the provider says that it has charged
+    /// assert_eq!(pay().run(async { Ok::<_, Box<dyn std::error::Error>>(8) }).await.ok(), Some(7));
+    /// # Ok(()) }
+    /// ```
+    pub async fn doubts(&self, prefix: &str) -> Result<Vec<Doubt>, LockError> {
+        let doubts = self.engine.doubts(prefix, self.operator_timeout()).await;
+        doubts.map_err(|source| failed("list the keys in doubt".to_owned(), source))
+    }
+
+    /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its call still runs, or if none has begun.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidKey`] if it isn't a key, and those of [`doubts`](Self::doubts).
+    pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
+        let key = Key::new(key.into())?;
+        let doubt = self.engine.doubt(&key, self.operator_timeout()).await;
+        doubt.map_err(|source| failed(format!("read the mark of `{key}`"), source))
+    }
+
+    /// Ends a doubt with the result that you have found out. Later calls get `result` as if their function had returned it in an `Ok`.
+    /// Returns `false`, and saves nothing, if the key isn't in doubt. If the work wasn't done, call [`forget`](Self::forget) instead.
+    ///
+    /// Nothing checks that `result` has the function's type. If it doesn't, calls get [`LockError::UnreadableResult`]. Call this again to
+    /// correct it.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::Busy`] while a call holds the key.
+    /// - [`LockError::InvalidOption`] if `result` can't become JSON, or is too large.
+    /// - Those of [`doubt`](Self::doubt).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the result may be saved or not.
+    pub async fn resolve(&self, key: impl Into<String>, result: &impl Serialize) -> Result<bool, LockError> {
+        self.lock(key)
+            .run(async { self.engine.resolve(&Lease::current().unwrap_or_else(Lease::none), result).await })
+            .await
+    }
+
+    /// Clears the mark of `key`, and returns whether there was one. It takes the lock, so that it never clears the mark of a live call.
+    pub(super) fn clear_mark<'a>(&'a self, key: &'a Key) -> Pin<Box<impl Future<Output = Result<bool, LockError>>>> {
+        let failed = move |source| failed(format!("forget the result of `{key}`"), source);
+        Box::pin(async move {
+            if !self.engine.has_mark(key).await.map_err(failed)? {
+                return Ok(false);
+            }
+            let clear = async {
+                self.engine.clone().clear_mark(&Lease::current().unwrap_or_else(Lease::none)).await.map_err(failed)
+            };
+            self.lock(key.clone()).run(clear).await
+        })
+    }
+}
+
+fn failed(operation: String, source: StoreError) -> LockError {
+    LockError::Store { operation, attempts: 1, source }
+}

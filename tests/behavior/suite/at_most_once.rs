@@ -1,0 +1,213 @@
+//! No function starts again after an attempt without a known end, until `recover` has decided.
+
+use distlock::AtMostOnceRequest;
+
+use super::*;
+
+tests![
+    duplicate_gets_the_result(Results),
+    every_other_end_leaves_a_doubt(Results),
+    crash_leaves_a_doubt(Results),
+    definite_error_leaves_no_doubt(Results),
+    unstarted_body_leaves_no_doubt(Results),
+    recovered_result_is_saved(Results),
+    body_runs_again_after_settle(Results),
+    store_tells_the_age_of_a_mark(Results),
+    renewal_refreshes_the_mark(Results),
+    other_fingerprint_is_refused_in_doubt(Results),
+    late_end_spares_the_successor(Results),
+    short_result_leaves_no_mark(Results),
+    nested_attempts_are_told_apart(Results)
+];
+
+/// Long enough that a successful call leaves its mark to expire.
+pub(super) const KEEP: Duration = Duration::from_secs(86_400);
+
+/// Stands for a declined card. Any other error stands for a timeout.
+const DECLINED: LockError = LockError::AlreadyInstalled;
+
+pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
+    request.idempotent(KEEP).at_most_once().definite(|error| matches!(error, LockError::AlreadyInstalled))
+}
+
+pub(super) fn charge(request: LockRequest, work: Work<'static>) -> Work<'static> {
+    once(request).run(work).boxed()
+}
+
+pub(super) fn must_not_run() -> Work<'static> {
+    async { panic!("the function runs again") }.boxed()
+}
+
+fn fails(error: LockError) -> Work<'static> {
+    async { Err(error) }.boxed()
+}
+
+pub(super) async fn leave_in_doubt(request: LockRequest) {
+    let failed = charge(request, fails(LockError::NotInstalled)).await;
+    assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
+}
+
+/// Returns who has left the key in doubt.
+async fn doubted(request: LockRequest) -> String {
+    match charge(request, must_not_run()).await {
+        Err(LockError::InDoubt { owner, retry_after: None, .. }) => owner,
+        other => panic!("not in doubt, but {other:?}"),
+    }
+}
+
+/// Returns the mark of the key `k`, or null.
+async fn mark(cx: &Context) -> serde_json::Value {
+    let mut lock = distlock::store::Lock::new("k%distlock.mark", "", TTL);
+    lock.timeout = LONG;
+    let text = cx.other.store().result(lock).await.unwrap();
+    text.map(|text| serde_json::from_str(&text).unwrap()).unwrap_or_default()
+}
+
+fn recover(request: LockRequest, settle: Duration, found: Option<u32>, work: Work<'static>) -> Work<'static> {
+    once(request).recover(settle, move || async move { Ok(found) }).run(work).boxed()
+}
+
+async fn duplicate_gets_the_result(cx: &Context) {
+    let first = Call::of(|work| charge(cx.locks.lock("k").wait(LONG), work)).await;
+    assert_eq!(mark(cx).await["state"], "running", "the mark comes before the body");
+    let [local, remote] =
+        [&cx.locks, &cx.other].map(|locks| tokio::spawn(charge(locks.lock("k").wait(LONG), must_not_run())));
+    assert!(charge(cx.other.lock("k"), must_not_run()).await.unwrap_err().is_busy());
+    assert_eq!(first.finish().await.unwrap(), 7);
+    assert_eq!([local.await.unwrap().unwrap(), remote.await.unwrap().unwrap()], [7, 7]);
+}
+
+async fn every_other_end_leaves_a_doubt(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("error")).await;
+    assert_eq!(doubted(cx.other.lock("error")).await, "ours");
+
+    assert!(tokio::spawn(charge(cx.locks.lock("panic"), must_not_run())).await.unwrap_err().is_panic());
+    let body = Body::default();
+    poll_until(charge(cx.locks.lock("drop"), body.returns(1)), body.started()).await;
+    let stopped = cx.manager().await;
+    let call = Call::of(|work| charge(stopped.lock("shutdown"), work)).await;
+    stopped.shutdown(Duration::ZERO).await;
+    assert_eq!(lost(call.ended().await), LostReason::Shutdown);
+    let held_too_long = charge(cx.locks.lock("max_hold").max_hold(SHORT_TTL), pending().boxed()).await;
+    assert_eq!(lost(held_too_long), LostReason::HeldTooLong);
+    for key in ["panic", "drop", "shutdown", "max_hold"] {
+        doubted(cx.other.lock(key).wait(LONG)).await;
+    }
+}
+
+/// To the store, a holder whose lock has expired has crashed.
+async fn crash_leaves_a_doubt(cx: &Context) {
+    let first =
+        Call::of(|work| charge(cx.locks.lock_all(["k", "a"]), work.map(|_| Err(LockError::NotInstalled)).boxed()))
+            .await;
+    cx.expire("k").await;
+    cx.expire("a").await;
+    assert_eq!(doubted(cx.other.lock_all(["k", "a"]).wait(LONG)).await, "ours");
+    let early = recover(cx.other.lock_all(["k", "a"]), Duration::ZERO, None, must_not_run()).await.unwrap_err();
+    let LockError::InDoubt { retry_after: Some(left), .. } = early else { panic!("{early:?}") };
+    assert!(left > TTL / 2 && early.is_transient(), "the first attempt may run until its lease ends: {early}");
+    first.finish().await.unwrap_err();
+}
+
+async fn definite_error_leaves_no_doubt(cx: &Context) {
+    for locks in [&cx.locks, &cx.other, &cx.locks] {
+        assert!(matches!(charge(locks.lock("k"), fails(DECLINED)).await, Err(LockError::AlreadyInstalled)));
+    }
+    assert_eq!(charge(cx.other.lock("k"), returns(2)).await.unwrap(), 2);
+}
+
+/// The store has the mark, and the call is dropped before it hears that.
+async fn unstarted_body_leaves_no_doubt(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    spy.inject(Fault::HoldAnswersTo("renew"));
+    poll_until(charge(locks.lock("k"), must_not_run()), until("the mark", async || mark(cx).await.is_object())).await;
+    spy.heal();
+    assert_eq!(charge(cx.other.lock("k").wait(LONG), returns(2)).await.unwrap(), 2);
+}
+
+async fn recovered_result_is_saved(cx: &Context) {
+    assert_eq!(recover(cx.locks.lock("new"), TTL, Some(1), returns(2)).await.unwrap(), 2, "only a doubt is recovered");
+    leave_in_doubt(cx.locks.lock("k")).await;
+    let failing = once(cx.other.lock("k")).recover(Duration::ZERO, || async { Err(DECLINED) });
+    assert!(matches!(failing.run(must_not_run()).await, Err(LockError::AlreadyInstalled)));
+    assert_eq!(doubted(cx.other.lock("k")).await, "ours", "a definite error of `recover` proves nothing");
+    assert_eq!(recover(cx.other.lock("k"), TTL, Some(5), must_not_run()).await.unwrap(), 5);
+    assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
+}
+
+async fn body_runs_again_after_settle(cx: &Context) {
+    const SETTLE: Duration = Duration::from_secs(2);
+    let begin = Instant::now();
+    leave_in_doubt(cx.locks.lock("k")).await;
+    let last_question = std::sync::Mutex::new(begin);
+    let ask = || async {
+        *last_question.lock().unwrap() = Instant::now();
+        Ok(None)
+    };
+    let request = cx.other.lock("k").wait(LONG).idempotent(KEEP).at_most_once().recover(SETTLE, ask);
+    assert!(matches!(request.run(fails(LockError::NotInstalled)).await, Err(LockError::NotInstalled)));
+    assert!(*last_question.lock().unwrap() >= begin + SETTLE, "only a `None` from after `settle` counts");
+    assert_eq!(doubted(cx.locks.lock("k")).await, "other");
+}
+
+/// Each caller is a new process, which has never seen the mark.
+async fn store_tells_the_age_of_a_mark(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("k")).await;
+    until("the end of `settle`", async || {
+        let outcome = recover(cx.manager().await.lock("k"), Duration::from_secs(1), None, returns(2)).await;
+        if outcome.is_err() {
+            // Each try connects anew.
+            sleep(Duration::from_secs(1)).await;
+        }
+        outcome.is_ok()
+    })
+    .await;
+}
+
+async fn renewal_refreshes_the_mark(cx: &Context) {
+    let first = Call::of(|work| charge(cx.locks.lock("k").ttl(SHORT_TTL), work)).await;
+    until("two refreshes", async || mark(cx).await["write"].as_u64() >= Some(2)).await;
+    assert_eq!(first.finish().await.unwrap(), 7);
+}
+
+async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
+    #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = "0s")]
+    async fn pay(id: u32, cents: u32) -> Outcome {
+        Err(LockError::NotInstalled)
+    }
+
+    #[allow(clippy::unused_async)]
+    async fn find() -> Result<Option<u32>, LockError> {
+        Ok(Some(5))
+    }
+
+    assert!(matches!(pay(1, 100).await, Err(LockError::NotInstalled)));
+    assert!(matches!(pay(1, 200).await, Err(LockError::DifferentRequest { .. })));
+    assert_eq!(pay(1, 100).await.unwrap(), 5);
+}
+
+/// The first call clears its mark only after an operator has let a second one begin.
+async fn late_end_spares_the_successor(cx: &Context) {
+    let first = Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
+    cx.expire("k").await;
+    until("the lock", async || cx.other.forget("k").await.is_ok()).await;
+    leave_in_doubt(cx.other.lock("k")).await;
+    first.finish().await.unwrap_err();
+    assert_eq!(doubted(cx.locks.lock("k").wait(LONG)).await, "other");
+}
+
+/// The mark of such a call is kept for longer than its result.
+async fn short_result_leaves_no_mark(cx: &Context) {
+    let pay = |value| cx.locks.lock("k").idempotent(Duration::from_secs(1)).at_most_once().run(returns(value));
+    assert_eq!(pay(1).await.unwrap(), 1);
+    until("the second run", async || pay(2).await.unwrap() == 2).await;
+}
+
+async fn nested_attempts_are_told_apart(cx: &Context) {
+    under(cx.locks.lock("k"), async {
+        charge(cx.locks.lock("k"), fails(DECLINED)).await.unwrap_err();
+        leave_in_doubt(cx.locks.lock("k")).await;
+        assert_eq!(doubted(cx.locks.lock("k")).await, "ours");
+    })
+    .await;
+}

@@ -1,0 +1,70 @@
+//! A function that has finished keeps its result.
+
+use harness::proxy::Way;
+
+use super::idempotent::replay;
+use super::*;
+
+tests![
+    blocked_runtime_keeps_its_result(Results),
+    result_is_saved_after_a_loss(Results),
+    late_result_yields_to_a_rival(Results),
+    slow_link_keeps_the_result(Results, Servers)
+];
+
+/// The function has returned, and its release isn't sent yet when the runtime is blocked.
+async fn blocked_runtime_keeps_its_result(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let first = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
+    let rival = replay(cx.other.lock("k").wait(LONG));
+    let rival = std::thread::spawn(|| tokio::runtime::Runtime::new().unwrap().block_on(rival));
+    spy.inject(Fault::HoldRequests);
+    first.body.finish();
+    until("the release", async || spy.requests().contains(&"release")).await;
+    spy.heal();
+    // This blocks the only thread of the test's runtime for longer than the lease.
+    std::thread::sleep(SHORT_TTL * 3 / 2);
+    assert_eq!(first.ended().await.unwrap(), 7);
+    assert_eq!(tokio::task::spawn_blocking(|| rival.join()).await.unwrap().unwrap().unwrap(), 7);
+}
+
+async fn result_is_saved_after_a_loss(cx: &Context) {
+    let unnoticed = Call::idempotent(cx.locks.lock("unnoticed")).await;
+    cx.expire("unnoticed").await;
+    assert_eq!(lost(unnoticed.finish().await), LostReason::Gone);
+    assert_eq!(replay(cx.other.lock("unnoticed")).await.unwrap(), 7);
+
+    let outlasts_its_lease = async {
+        Lease::current().unwrap().lost().await;
+        Ok(8)
+    };
+    let request = cx.locks.lock("noticed").ttl(SHORT_TTL).watchdog(false).on_lost(OnLost::Finish);
+    assert_eq!(pay(request, outlasts_its_lease.boxed()).await.unwrap(), 8);
+    cx.until_saved("noticed").await;
+    assert_eq!(replay(cx.other.lock("noticed")).await.unwrap(), 8);
+}
+
+async fn late_result_yields_to_a_rival(cx: &Context) {
+    let first = Call::idempotent(cx.locks.lock("k")).await;
+    cx.expire("k").await;
+    let rival = Call::of(|work| pay(cx.other.lock("k").wait(LONG), work.map(|_| Ok(8)).boxed())).await;
+    lost(first.finish().await);
+    assert_eq!(rival.finish().await.unwrap(), 8);
+    assert_eq!(replay(cx.locks.lock("k")).await.unwrap(), 8);
+}
+
+/// A save can need several round trips, and so more than its timeout, while renewals still get through.
+async fn slow_link_keeps_the_result(cx: &Context) {
+    let first = Call::idempotent(cx.locks.lock("k").ttl(SHORT_TTL)).await;
+    let rival = start(replay(cx.other.lock("k").wait(LONG))).await;
+    cx.until_waiters("k", usize::from(cx.has(Capability::Queue))).await;
+    for proxy in cx.servers().proxies() {
+        proxy.delay(Way::Requests, SHORT_TTL * 3 / 25);
+        proxy.delay(Way::Replies, SHORT_TTL * 3 / 25);
+    }
+    assert_eq!(first.finish().await.unwrap(), 7);
+    assert_eq!(rival.await.unwrap().unwrap(), 7);
+    for proxy in cx.servers().proxies() {
+        proxy.pass();
+    }
+}
