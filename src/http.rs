@@ -67,6 +67,8 @@ impl IdempotencyLayer {
             wait: None,
             max_hold: None,
             on_lost: OnLost::Cancel,
+            at_most_once: false,
+            definite: Arc::new(is_refusal),
             max_request: 2 << 20,
             max_response: saved::MAX_RESPONSE,
             save_if: Arc::new(is_final),
@@ -98,6 +100,20 @@ impl IdempotencyLayer {
     /// goes on runs beside its retry, so use [`OnLost::Finish`] only if it works in a transaction with `postgres::hold` and `save`.
     pub fn on_lost(self, on_lost: OnLost) -> Self {
         Self(Config { on_lost, ..self.0 })
+    }
+
+    /// Sets whether the handler begins at most once for a key. Default: `false`.
+    ///
+    /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor [definite](Self::definite) leaves the key in
+    /// doubt. A retry then gets the problem `in-doubt`, and the handler doesn't run.
+    pub fn at_most_once(self, at_most_once: bool) -> Self {
+        Self(Config { at_most_once, ..self.0 })
+    }
+
+    /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that the handler has had no effect. After
+    /// these, a retry runs it again. By default they are 4xx, except the timeouts 408 and 499.
+    pub fn definite(self, is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
+        Self(Config { at_most_once: true, definite: Arc::new(is_definite), ..self.0 })
     }
 
     /// Sets the size of the largest request body in bytes. A larger one gets 413. Default: 2 MiB.
@@ -134,6 +150,10 @@ fn is_final(response: &response::Parts) -> bool {
         409 => !response.headers.contains_key(RETRY_AFTER),
         _ => false,
     }
+}
+
+fn is_refusal(response: &response::Parts) -> bool {
+    response.status.is_client_error() && !matches!(response.status.as_u16(), 408 | 499)
 }
 
 impl<S> Layer<S> for IdempotencyLayer {

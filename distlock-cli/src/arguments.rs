@@ -7,13 +7,14 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use serde_json::value::RawValue;
 
 use crate::escape::printable;
 use crate::failure::BUSY;
 
 const EXIT_CODES: &str = "Exit codes:
   0    success
-  1    there was nothing to revoke or forget, or `doctor` has found an error
+  1    there was nothing to revoke, resolve or forget, or `doctor` has found an error
   2    wrong arguments
   125  the store can't be reached, or refuses the request";
 
@@ -23,6 +24,7 @@ Exit codes:
   the command's own. A signal that ends the command ends distlock, too
   75   the lock is busy, and the command didn't run
   76   the lock was lost or revoked while the command ran
+  77   the key is in doubt after an earlier run with --at-most-once, and the command didn't run
   124  the command was stopped after --max-hold
   125  the store can't be reached, or refuses the request; the command didn't run
   126  the command can't be executed
@@ -60,8 +62,11 @@ pub(crate) enum Command {
         /// Lists them again every two seconds
         #[arg(long, short)]
         watch: bool,
+        /// Lists the keys in doubt instead: their work has begun, and has ended without a result
+        #[arg(long, conflicts_with = "watch")]
+        in_doubt: bool,
     },
-    /// Shows the holders, the waiters and the saved result of a key, and the last run of a job
+    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last run of a job
     #[command(alias = "status")]
     Show {
         key: String,
@@ -76,7 +81,14 @@ pub(crate) enum Command {
         #[arg(long, short)]
         wait: bool,
     },
-    /// Deletes a saved result, so that the next call does the work again
+    /// Ends the doubt of a key whose work was done. Later calls get this result
+    Resolve {
+        key: String,
+        /// What the function would have returned in its `Ok`, as JSON: '"receipt 7"' or '{"id":7}'. For `run`, it is null
+        #[arg(value_parser = json, allow_negative_numbers = true)]
+        result: Box<RawValue>,
+    },
+    /// Deletes a saved result or ends a doubt, so that the next call does the work again
     Forget { key: String },
     /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,
@@ -103,6 +115,12 @@ pub(crate) struct Run {
     /// After a success, skips the command for this time
     #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = ["permits", "read"])]
     pub(crate) idempotent: Option<Duration>,
+    /// Never starts the command again after a crash or a failure, until somebody runs `resolve` or `forget`
+    #[arg(long, requires = "idempotent")]
+    pub(crate) at_most_once: bool,
+    /// The exit codes which prove that the command has had no effect, such as 1,64. After these, it may run again
+    #[arg(long, value_name = "CODES", value_delimiter = ',', requires = "at_most_once", value_parser = clap::value_parser!(u8).range(1..))]
+    pub(crate) definite: Vec<u8>,
     /// Names the saved result. An annotated function with this `name` or path shares it
     #[arg(long, requires = "idempotent", default_value = "distlock run")]
     pub(crate) name: String,
@@ -248,6 +266,13 @@ pub(crate) fn prefix(text: &str) -> Result<String, &'static str> {
         return Err("it has a comment, which would be part of the lock's name; move that to a line of its own");
     }
     if text.is_empty() { Ok(String::new()) } else { name(text) }
+}
+
+/// Keeps the text as it is, so that no digit of a large number is lost.
+fn json(text: &str) -> Result<Box<RawValue>, String> {
+    let text = text.trim_start_matches('\u{feff}').to_owned();
+    RawValue::from_string(text)
+        .map_err(|error| format!("it isn't JSON: {error}; a text needs its quotes, as in '\"receipt 7\"'"))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

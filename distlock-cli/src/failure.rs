@@ -11,11 +11,13 @@ pub(crate) const USAGE: u8 = 2;
 /// `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
+const IN_DOUBT: u8 = 77;
 /// As for `env` and `timeout`.
 pub(crate) const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
-const NAMES: [(&str, &str); 11] = [
+const NAMES: [(&str, &str); 12] = [
+    ("`resolve` or `forget` the key", "run `distlock resolve` or `distlock forget`"),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),
@@ -36,6 +38,8 @@ pub(crate) struct Failure {
     code: u8,
     /// `None` if there is nothing to add.
     text: Option<String>,
+    /// Whether it is certain that the command has had no effect.
+    pub(crate) is_definite: bool,
 }
 
 impl Failure {
@@ -44,11 +48,15 @@ impl Failure {
     }
 
     pub(crate) fn with(code: u8, text: impl Into<String>) -> Failure {
-        Failure { code, text: Some(text.into()) }
+        Failure { code, text: Some(text.into()), is_definite: false }
     }
 
     pub(crate) fn silent(code: u8) -> Failure {
-        Failure { code, text: None }
+        Failure { code, text: None, is_definite: false }
+    }
+
+    pub(crate) fn definite_if(self, is_definite: bool) -> Failure {
+        Failure { is_definite: self.is_definite || is_definite, ..self }
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -85,6 +93,7 @@ impl From<LockError> for Failure {
         let code = match error {
             LockError::Busy { .. } => BUSY,
             LockError::Lost { .. } => LOST,
+            LockError::InDoubt { .. } => IN_DOUBT,
             LockError::InvalidKey { .. } | LockError::InvalidOption { .. } => USAGE,
             _ => FAILED,
         };

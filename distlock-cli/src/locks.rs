@@ -1,4 +1,4 @@
-//! `list`, `show`, `revoke`, `forget` and `migrate`.
+//! `list`, `show`, `revoke`, `resolve`, `forget` and `migrate`.
 
 mod json;
 mod text;
@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use distlock::LockManager;
 use distlock::store::{Holder, Lock};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::escape::printable;
@@ -51,10 +52,21 @@ async fn list_after(
     Ok(output.print(|| found.iter().map(json::status).collect(), || heading() + &text::list(&found, prefix)))
 }
 
+pub(crate) async fn doubts(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
+    let doubts = locks.doubts(prefix).await?;
+    output.print(|| doubts.iter().map(json::doubt).collect(), || text::doubts(&doubts, prefix)).map(|()| 0)
+}
+
 pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
     let status = locks.status(key).await?;
     // A user whose rights are limited to some keys may not see this one.
     let job = locks.job_status(key).await.inspect_err(|_| note("can't tell whether this is a job")).unwrap_or_default();
+    let saves_results = locks.store().check(&idempotent(key)).is_ok();
+    let doubt = if saves_results && status.result.is_none() {
+        locks.doubt(key).await.inspect_err(|_| note("can't tell whether this key is in doubt")).unwrap_or_default()
+    } else {
+        None
+    };
     let record = match status.result.filter(|_| with_result) {
         Some(_) => locks
             .store()
@@ -71,10 +83,29 @@ pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, outp
         if let (Some(job), Value::Object(members)) = (&job, &mut json) {
             members.insert("job".to_owned(), json::job(job));
         }
+        if let (Some(doubt), Value::Object(members)) = (&doubt, &mut json) {
+            members.insert("doubt".to_owned(), json::doubt(doubt));
+        }
         json
     };
-    let text = || text::status(&status, record.as_deref()) + &job.as_ref().map(text::job).unwrap_or_default();
+    let text = || {
+        let doubt = doubt.as_ref().map(text::doubt).unwrap_or_default();
+        text::status(&status, record.as_deref()) + &doubt + &job.as_ref().map(text::job).unwrap_or_default()
+    };
     output.print(json, text).map(|()| 0)
+}
+
+fn idempotent(key: &str) -> Lock<'_> {
+    let mut lock = Lock::new(key, "", Duration::from_secs(1));
+    lock.idempotent = true;
+    lock
+}
+
+pub(crate) async fn resolve(locks: &LockManager, key: &str, result: &RawValue, output: Output) -> Outcome {
+    let resolved = locks.resolve(key, &result).await?;
+    let said = if resolved { "has this result now; later calls get it" } else { "isn't in doubt; nothing was saved" };
+    output.print(|| json!({ "key": key, "resolved": resolved }), || format!("`{}` {said}\n", printable(key)))?;
+    Ok(if resolved { 0 } else { NEGATIVE })
 }
 
 pub(crate) async fn revoke(locks: &LockManager, key: &str, wait: bool, output: Output) -> Outcome {

@@ -123,6 +123,10 @@ impl Call<'_> {
             self.execute(held.get_or_init(|| lease)).await
         };
         let outcome = match run.idempotent {
+            Some(keep) if run.at_most_once => {
+                let request = self.request().idempotent(keep).name(&run.name).at_most_once();
+                request.definite(|failure: &Failure| failure.is_definite).run(work).await
+            }
             Some(keep) => self.request().idempotent(keep).name(&run.name).run(work).await,
             None => self.request().run(work).await,
         };
@@ -141,9 +145,11 @@ impl Call<'_> {
 
     /// Only a success is saved. It is a `Value`, so that the result of any function with the same `--name` can be read.
     async fn execute(&self, lease: &Lease) -> Result<Value, Failure> {
-        let status = Job { program: &self.run.program, lease, due: None }.run(&self.phase).await?;
+        let status = Job { program: &self.run.program, lease, due: None }.run(&self.phase).await;
+        let status = status.map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
         self.signal.set(status.signal().or(self.signal.get()));
-        if status.success() { Ok(Value::Null) } else { Err(Failure::silent(code_of(status))) }
+        let is_definite = self.run.definite.iter().any(|code| status.code() == Some(i32::from(*code)));
+        if status.success() { Ok(Value::Null) } else { Err(Failure::silent(code_of(status)).definite_if(is_definite)) }
     }
 
     fn request(&self) -> LockRequest {

@@ -16,6 +16,7 @@ pub(super) enum Problem {
     RequestTooLarge,
     KeyReused,
     OutcomeUnknown,
+    InDoubt,
     ResponseNotSaved,
     Misconfigured,
     Unavailable,
@@ -28,6 +29,7 @@ impl Problem {
             LockError::Busy { .. } => Problem::InProgress,
             LockError::DifferentRequest { .. } => Problem::KeyReused,
             LockError::Lost { .. } => Problem::OutcomeUnknown,
+            LockError::InDoubt { .. } => Problem::InDoubt,
             LockError::UnreadableResult { .. } => Problem::ResponseNotSaved,
             _ if error.http_status() == StatusCode::SERVICE_UNAVAILABLE => Problem::Unavailable,
             _ => {
@@ -61,6 +63,7 @@ impl Problem {
             Problem::RequestTooLarge => (413, "request-too-large", "The body of the request is too large."),
             Problem::KeyReused => (422, "key-reused", "This Idempotency-Key was used for a different request."),
             Problem::OutcomeUnknown => (500, "outcome-unknown", "The request was interrupted, and may have been processed."),
+            Problem::InDoubt => (500, "in-doubt", "An earlier request with this Idempotency-Key may have been processed. It is not repeated."),
             Problem::ResponseNotSaved => (500, "response-not-saved", "The request was processed, but its response is not available."),
             Problem::Misconfigured => (500, "misconfigured", "The request was not processed, because the server is misconfigured."),
             Problem::Unavailable => (503, "unavailable", "The request was not processed. Try again with the same Idempotency-Key."),

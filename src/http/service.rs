@@ -36,6 +36,8 @@ pub(super) struct Config {
     pub(super) wait: Option<Duration>,
     pub(super) max_hold: Option<Duration>,
     pub(super) on_lost: OnLost,
+    pub(super) at_most_once: bool,
+    pub(super) definite: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
     pub(super) max_request: usize,
     pub(super) max_response: usize,
     pub(super) save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
@@ -82,6 +84,7 @@ where
             match once(ready, config, request).await {
                 Ok(response) => Ok(response),
                 Err(NotSaved::Problem(problem)) => Ok(problem.response()),
+                Err(NotSaved::Definite(response)) => Ok(response),
                 Err(NotSaved::Returned(returned)) => returned,
             }
         });
@@ -105,6 +108,7 @@ where
     let body = request::body(&head, body, config.max_request).await?;
     let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
     let call = config.call(request::lock_key(&config.name, &scope, &key)).fingerprint(&fingerprint);
+    let at_most_once = config.at_most_once;
     let handle = async move {
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
@@ -112,13 +116,19 @@ where
         let returned = inner.call(Request::from_parts(head, body.into())).await;
         let (head, body) = returned.map_err(|error| NotSaved::Returned(Err(error)))?.into_parts();
         let is_saved = (config.save_if)(&head);
+        let is_definite = at_most_once && !is_saved && (config.definite)(&head);
         let mut response = Response::from_parts(head, body);
         if !is_saved {
-            return Err(NotSaved::Returned(Ok(response)));
+            return Err(if is_definite { NotSaved::Definite(response) } else { NotSaved::Returned(Ok(response)) });
         }
         Ok(Done { saved: SavedResponse::up_to(config.max_response, &mut response).await, first: Some(response) })
     };
-    let Done { saved, first } = call.on_drop(OnDrop::Finish).run(handle).await?;
+    let Done { saved, first } = if at_most_once {
+        let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
+        call.on_drop(OnDrop::Finish).run(handle).await?
+    } else {
+        call.on_drop(OnDrop::Finish).run(handle).await?
+    };
     Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
 }
 
@@ -143,6 +153,8 @@ struct Done<R> {
 
 enum NotSaved<R, E> {
     Problem(Problem),
+    /// A response which proves that the handler has had no effect.
+    Definite(Response<R>),
     /// What the inner service has returned.
     Returned(Result<Response<R>, E>),
 }

@@ -1,6 +1,6 @@
 //! Locks as JSON. Scripts rely on these names, so members may only be added.
 
-use distlock::{Holder, JobStatus, LockMode, LockStatus, Waiter};
+use distlock::{Doubt, Holder, JobStatus, LockMode, LockStatus, Waiter};
 use serde_json::{Value, json};
 
 use crate::output::timestamp;
@@ -11,6 +11,17 @@ pub(super) fn status(status: &LockStatus) -> Value {
         "holders": status.holders.iter().map(holder).collect::<Value>(),
         "waiters": status.waiters.iter().map(waiter).collect::<Value>(),
         "result": status.result.map(|result| json!({ "expires": result.expires.and_then(timestamp) })),
+    })
+}
+
+pub(super) fn doubt(doubt: &Doubt) -> Value {
+    json!({
+        "key": doubt.key,
+        "owner": doubt.owner,
+        "since": timestamp(doubt.since),
+        "token": doubt.token,
+        "name": doubt.name,
+        "expires": doubt.expires.and_then(timestamp),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use distlock::{Holder, JobStatus, LockMode, LockStatus, SavedResult};
+use distlock::{Doubt, Holder, JobStatus, LockMode, LockStatus, SavedResult};
 
 use super::json;
 use crate::escape::printable;
@@ -13,8 +13,7 @@ const UNKNOWN: &str = "?";
 
 pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
     if locks.is_empty() {
-        let hint = if prefix.contains('*') { "; a prefix is no pattern, so leave out the `*`" } else { "" };
-        return format!("no {}locks are held{hint}\n", if prefix.is_empty() { "" } else { "such " });
+        return none("locks are held", prefix);
     }
     let row = |lock: &LockStatus, holder: &Holder| {
         let (key, waiters) = (quoted(&lock.key), lock.waiters.len().to_string());
@@ -34,6 +33,32 @@ pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
             .into_iter()
             .chain(rows),
     )
+}
+
+fn none(what: &str, prefix: &str) -> String {
+    let hint = if prefix.contains('*') { "; a prefix is no pattern, so leave out the `*`" } else { "" };
+    format!("no {}{what}{hint}\n", if prefix.is_empty() { "" } else { "such " })
+}
+
+pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
+    if doubts.is_empty() {
+        return none("keys are in doubt", prefix);
+    }
+    let row = |doubt: &Doubt| {
+        let [since, expires] = [Some(doubt.since), doubt.expires].map(|time| known(time.and_then(timestamp)));
+        [quoted(&doubt.key), known(doubt.name.clone()), doubt.owner.clone(), since, expires]
+    };
+    table(
+        [["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"].map(str::to_owned)]
+            .into_iter()
+            .chain(doubts.iter().map(row)),
+    )
+}
+
+pub(super) fn doubt(doubt: &Doubt) -> String {
+    let advice =
+        "It is in doubt. If its work was done, run `distlock resolve` with the result. If not, run `distlock forget`.";
+    format!("\n{advice}\n\n{}", doubts(std::slice::from_ref(doubt), ""))
 }
 
 pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {

@@ -61,7 +61,9 @@ impl Job<'_> {
         let status = match supervisor.report() {
             Some(Report::Ended(status)) => status,
             Some(Report::Killed) => return Err(self.stopped(cause.unwrap_or_else(|| pauses.blame()), "killed")),
-            Some(Report::Failed(code, text)) => return Err(Failure::with(code, text)),
+            Some(Report::Failed(code, text)) => {
+                return Err(Failure::with(code, text).definite_if(matches!(code, 126 | 127)));
+            }
             None => {
                 while descendants.signal(Signal::KILL) {
                     sleep(ROUND).await;

@@ -9,7 +9,13 @@ use tokio::process::{Child, Command};
 
 use super::*;
 
-tests![run_show_and_revoke(Url), run_once_and_forget(Url, Results), permits(Url, Shared), migrate_and_doctor(Url)];
+tests![
+    run_show_and_revoke(Url),
+    run_once_and_forget(Url, Results),
+    run_at_most_once(Url, Results),
+    permits(Url, Shared),
+    migrate_and_doctor(Url)
+];
 
 /// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo knows whether it is up to date.
 pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
@@ -122,4 +128,23 @@ async fn migrate_and_doctor(cx: &Context) {
         "{report}"
     );
     assert_eq!(status.success(), findings.iter().all(|finding| finding["severity"] != "error"), "{report}");
+}
+
+async fn run_at_most_once(cx: &Context) {
+    let run = |program: &str| format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}");
+    output(cx, &run("/no/such/program"), 127).await;
+    output(cx, &run("ls /no/such/file"), 2).await;
+    output(cx, &run("false"), 1).await;
+    let refused = output(cx, &run("echo again"), 77).await;
+    assert!(refused.contains("command began its work") && refused.contains("distlock resolve"), "{refused}");
+    assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
+    assert_eq!(json(cx, "show job").await["doubt"]["name"], "distlock run");
+
+    output(cx, "forget job", 0).await;
+    output(cx, "resolve job null", 1).await;
+    output(cx, &run("false"), 1).await;
+    assert!(output(cx, "resolve job receipt", 2).await.contains("isn't JSON"));
+    output(cx, "resolve job null", 0).await;
+    assert!(output(cx, &run("false"), 0).await.contains("is done"));
+    assert!(output(cx, "list --in-doubt", 0).await.starts_with("no keys are in doubt\n"));
 }

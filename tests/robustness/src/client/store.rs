@@ -228,7 +228,7 @@ impl Store for ClientStore {
     }
 
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.inner.list_marks(prefix, timeout)
+        self.store.list_marks(prefix, timeout)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
