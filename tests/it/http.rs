@@ -1,5 +1,6 @@
 //! `IdempotencyLayer`, in axum processes that are driven over TCP.
 
+mod at_most_once;
 mod format;
 mod retries;
 pub(crate) mod service;

@@ -13,6 +13,7 @@ mod events;
 mod fixture;
 mod roles;
 
+mod at_most_once;
 mod blocking;
 mod compat;
 mod config;

@@ -60,6 +60,8 @@ pub struct Waiter {
 pub struct SavedResult {
     /// When the store deletes it. `None` if it never does.
     pub expires: Option<SystemTime>,
+    /// The same by the store's own clock. Only built-in stores set this, because `expires` of another may come from any wall clock.
+    pub(crate) remaining: Option<Duration>,
 }
 
 /// The locks or keys that a store lists, page by page. A page may be empty. The stream ends after an error.
@@ -94,7 +96,10 @@ impl Waiter {
 
 impl SavedResult {
     pub(crate) fn lasting(remaining: Option<Duration>) -> SavedResult {
-        SavedResult { expires: remaining.and_then(|remaining| crate::clock::wall_time().checked_add(remaining)) }
+        SavedResult {
+            expires: remaining.and_then(|remaining| crate::clock::wall_time().checked_add(remaining)),
+            remaining,
+        }
     }
 }
 

@@ -66,6 +66,7 @@ pub(crate) async fn serve(arguments: &[&str]) {
         ("/wait", once.clone().wait(LONG)),
         ("/short", once.clone().max_hold(Duration::from_secs(1)).wait(LONG)),
         ("/custom", once.clone().fingerprint(|_, body| body.to_ascii_lowercase()).save_if(|_| true)),
+        ("/once", once.clone().at_most_once(true).max_hold(Duration::from_secs(4)).wait(LONG)),
         ("/wrong", once.keep(Duration::ZERO)),
         ("/crowded", layer(&crowded).wait(LONG)),
     ];

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::format::{CLEARED, StoredMark, mark_key};
 use crate::call::engine::Engine;
-use crate::clock::{Time, wall_time};
+use crate::clock::Time;
 use crate::lease::{release, save};
 use crate::options::Terms;
 use crate::request::{Acquisition, CallResult, Request};
@@ -88,14 +88,11 @@ impl Slot {
     /// The rest of the mark's time in the store tells that. A store may round it up, or not tell it. Then the time counts for which this
     /// lock manager has seen the mark unchanged.
     pub(super) async fn age(&self, mark: &StoredMark) -> Result<Duration, StoreError> {
-        let before = wall_time();
-        let expires = match self.engine.store.status(self.about(self.timeout())).await {
-            Ok(status) => status.result.and_then(|result| result.expires),
+        let rest = match self.engine.store.status(self.about(self.timeout())).await {
+            Ok(status) => status.result.and_then(|result| result.remaining),
             Err(error) if error.is(Cause::NotImplemented) => None,
             Err(error) => return Err(error),
         };
-        // The store has added the rest to this process's wall clock, which may have been set meanwhile.
-        let rest = expires.map(|expires| expires.duration_since(before.min(wall_time())).unwrap_or_default());
         Ok(mark.keep.saturating_sub(rest.unwrap_or(Duration::MAX)).max(self.seen_for(mark)))
     }
 

@@ -183,7 +183,7 @@ impl Service for Kubernetes {
         // Only a job has results, and its keys say so.
         let found = if lock.key.contains('@') { self.get(lock).await? } else { None };
         let found = found.filter(|found| lease::result(&found.object, found.date).is_some());
-        Ok(found.map(|found| SavedResult { expires: lease::expires(&found.object) }))
+        Ok(found.map(|found| SavedResult { expires: lease::expires(&found.object), remaining: None }))
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {

@@ -1,0 +1,223 @@
+//! A payment with `recover`, against a provider that has no idempotency keys and lists a charge only after a delay.
+//!
+//! The wall clocks of the processes are days apart.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::link::{Link, Server, now};
+use super::{Process, run};
+use crate::store::{Lock, Store};
+use crate::{LockError, LockManager, LockRequest, OnLost};
+
+const TTL: Duration = Duration::from_secs(3);
+
+/// The provider lists each charge within this time.
+const SETTLE: Duration = Duration::from_secs(2);
+
+const MARK: &str = "order%distlock.mark";
+
+const WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+enum PayError {
+    Lock(LockError),
+    Declined,
+    Timeout,
+}
+
+impl From<LockError> for PayError {
+    fn from(error: LockError) -> PayError {
+        PayError::Lock(error)
+    }
+}
+
+/// What an attempt does after it has worked for some time.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Answer {
+    Receipt,
+    Declined,
+    TimeoutAfterCharge,
+    TimeoutWithoutCharge,
+}
+
+const ANSWERS: [Answer; 4] =
+    [Answer::Receipt, Answer::Declined, Answer::TimeoutAfterCharge, Answer::TimeoutWithoutCharge];
+
+#[derive(Clone)]
+struct World {
+    link: Link,
+    /// From when on the provider lists each charge.
+    charges: Arc<Mutex<Vec<Instant>>>,
+}
+
+impl World {
+    fn new() -> World {
+        let server = Server::new(Process::new(0, 0.0));
+        World { link: Link { server, lost: 0.0, late: 0.0, flaw: None, batches: None }, charges: Arc::default() }
+    }
+
+    async fn request(&self) -> LockRequest {
+        LockManager::builder().store(self.link.clone()).build().await.unwrap().lock("order").ttl(TTL).wait(WAIT)
+    }
+
+    async fn pay(self, work: Duration, answer: Answer) -> Result<(), PayError> {
+        self.pay_by(self.request().await, work, answer).await
+    }
+
+    async fn pay_by(&self, request: LockRequest, work: Duration, answer: Answer) -> Result<(), PayError> {
+        let find = || async {
+            let is_listed = self.charges.lock().unwrap().iter().any(|listed| *listed <= Instant::now());
+            sleep(Duration::from_millis(300)).await;
+            Ok(is_listed.then_some(()))
+        };
+        let charge = async {
+            sleep(work).await;
+            if matches!(answer, Answer::Receipt | Answer::TimeoutAfterCharge) {
+                self.charges.lock().unwrap().push(Instant::now() + SETTLE);
+            }
+            sleep(Duration::from_millis(20)).await;
+            match answer {
+                Answer::Receipt => Ok(()),
+                Answer::Declined => Err(PayError::Declined),
+                _ => Err(PayError::Timeout),
+            }
+        };
+        let request = request.idempotent(Duration::from_secs(3_600)).at_most_once();
+        request.definite(|error| matches!(error, PayError::Declined)).recover(SETTLE, find).run(charge).await
+    }
+
+    /// Makes a call in a process that crashes after some steps. Returns whether the call has ended before.
+    async fn pay_until_crash(&self, steps: u64, work: Duration, answer: Answer) -> bool {
+        let process = Process::new(1, 0.0);
+        process.crash_after(steps);
+        let mut call = process.spawn(self.clone().pay(work, answer));
+        while !call.is_finished() && *process.steps_left.lock().unwrap() > 0 {
+            drop(timeout(Duration::from_millis(100), &mut call).await);
+        }
+        call.is_finished()
+    }
+
+    /// Describes the charges, the locks, the result and the mark, without tokens and times.
+    fn state(&self) -> String {
+        let key = |key| {
+            let lock = Lock::new(key, "", TTL);
+            let (holders, text) = self.link.server.step(|store| (store.holders(key), now(store.result(lock)).unwrap()));
+            (holders.len(), text.map(|text| text.split_once("\"write\"").map(|(_, end)| end.to_owned())))
+        };
+        format!("{:?}", (self.charges.lock().unwrap().len(), key("order"), key(MARK)))
+    }
+
+    /// A healthy process must be able to finish the payment with one call.
+    async fn assert_charged_once(&self, case: &str) {
+        let world = World { link: Link { lost: 0.0, late: 0.0, ..self.link.clone() }, ..self.clone() };
+        let paid = Process::new(9, 0.0).spawn(world.pay(Duration::ZERO, Answer::Receipt)).await.unwrap();
+        assert!(paid.is_ok(), "{case}: {paid:?}");
+        assert_eq!(self.charges.lock().unwrap().len(), 1, "{case}");
+    }
+}
+
+/// The first call outlasts its `ttl`, so its mark is refreshed. The second one recovers, and may run the body.
+#[test]
+fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
+    let mut states = BTreeSet::new();
+    for answer in ANSWERS {
+        for first in 1.. {
+            let first_call = async |world: &World| world.pay_until_crash(first, TTL + TTL / 6, answer).await;
+            let (has_ended, state) = run(0, async || {
+                let world = World::new();
+                let ended = (first_call(&world).await, world.state());
+                world.assert_charged_once(&format!("{answer:?}, a crash after {first} steps")).await;
+                ended
+            });
+            // Many steps change nothing outside of their process. Recovery is swept once for each state that a crash can leave.
+            let mut is_swept = !states.insert(state);
+            let mut second = 0;
+            while !is_swept {
+                second += 1;
+                is_swept = run(0, async || {
+                    let world = World::new();
+                    first_call(&world).await;
+                    let has_ended = world.pay_until_crash(second, Duration::ZERO, Answer::Receipt).await;
+                    world.assert_charged_once(&format!("{answer:?}, crashes after {first} and {second} steps")).await;
+                    has_ended
+                });
+            }
+            if has_ended {
+                break;
+            }
+        }
+    }
+    assert!(states.len() > 12, "{states:?}");
+}
+
+#[test]
+fn random_faults_charge_once() {
+    let millis = |most| Duration::from_millis(fastrand::u64(..most));
+    for seed in 0..300 {
+        run(seed, async || {
+            let mut world = World::new();
+            (world.link.lost, world.link.late) = (0.05, 0.05);
+            for name in 1..=4 {
+                let process = Process::new(name, 0.004);
+                let call = world.clone().pay(millis(5_000), fastrand::choice(ANSWERS).unwrap());
+                process.spawn(timeout(millis(20_000), call));
+                sleep(millis(4_000)).await;
+                match fastrand::u8(..5) {
+                    0 => process.crash(),
+                    1 => process.freeze(millis(10_000)),
+                    2 => process.block(millis(10_000)),
+                    3 => world.link.server.cut(millis(5_000)),
+                    _ => {}
+                }
+            }
+            sleep(WAIT).await;
+            world.assert_charged_once(&format!("seed {seed}")).await;
+        });
+    }
+}
+
+/// Nothing stops this body, so `settle` must count from its end, and not from that of its lease.
+#[test]
+fn a_body_that_outlives_its_lease_is_not_repeated() {
+    run(0, async || {
+        let world = World::new();
+        let first = world.clone();
+        Process::new(1, 0.0).spawn(async move {
+            let request = first.request().await.max_hold(TTL).on_lost(OnLost::Finish);
+            first.pay_by(request, 5 * TTL, Answer::TimeoutAfterCharge).await
+        });
+        sleep(TTL).await;
+        world.assert_charged_once("after `max_hold`").await;
+        sleep(5 * TTL).await;
+        assert_eq!(world.charges.lock().unwrap().len(), 1);
+    });
+}
+
+/// The mark is written, the call hears that only after its lease, and the store stays away for longer still.
+#[test]
+fn an_unconfirmed_mark_is_cleared_after_the_outage() {
+    run(0, async || {
+        let world = World::new();
+        let first = world.clone();
+        let process = Process::new(1, 0.0);
+        let call = process.spawn(first.pay(Duration::ZERO, Answer::Receipt));
+        let mark = Lock::new(MARK, "", TTL);
+        while world.link.server.step(|store| now(store.result(mark))).unwrap().is_none() {
+            sleep(Duration::from_micros(1)).await;
+        }
+        process.block(2 * TTL);
+        world.link.server.cut(4 * TTL);
+        let stopped = call.await.unwrap();
+        assert!(matches!(stopped, Err(PayError::Lock(LockError::Lost { .. }))), "{stopped:?}");
+        sleep(4 * TTL).await;
+        let second = async move {
+            let request = world.request().await.idempotent(Duration::from_secs(3_600)).at_most_once();
+            request.run(async { Ok::<_, LockError>(()) }).await
+        };
+        Process::new(2, 0.0).spawn(second).await.unwrap().unwrap();
+    });
+}

@@ -1,0 +1,205 @@
+//! `at_most_once` as an application tests it: with crashes on demand, on Tokio's paused clock.
+
+mod shapes;
+mod stores;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use distlock::test_util::{TestStore, follow_tokio_clock};
+use distlock::{LockError, LockEventKind, LockManager, distributed_lock, scheduled};
+use tokio::time::{Instant, sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(86_400);
+
+#[derive(Debug)]
+enum PayError {
+    Lock(LockError),
+    Declined,
+    Timeout,
+}
+
+impl From<LockError> for PayError {
+    fn from(error: LockError) -> PayError {
+        PayError::Lock(error)
+    }
+}
+
+/// Charges one second after it was asked.
+#[derive(Default)]
+struct Provider {
+    charges: Mutex<u32>,
+}
+
+impl Provider {
+    async fn charge(&self) -> Result<u32, PayError> {
+        sleep(SECOND).await;
+        *self.charges.lock().unwrap() += 1;
+        Ok(self.charges())
+    }
+
+    async fn find(&self) -> Result<Option<u32>, PayError> {
+        tokio::task::yield_now().await;
+        Ok(Some(self.charges()).filter(|charges| *charges > 0))
+    }
+
+    fn charges(&self) -> u32 {
+        *self.charges.lock().unwrap()
+    }
+}
+
+#[distributed_lock(
+    key = "order:<id>", ttl = "5s", wait = wait, idempotent = "24h", on_drop = finish,
+    recover = provider.find(), settle = "20s", definite = PayError::Declined,
+)]
+async fn pay(provider: Arc<Provider>, id: u32, wait: Duration) -> Result<u32, PayError> {
+    provider.charge().await
+}
+
+async fn start() -> (TestStore, LockManager, Arc<Provider>) {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    (store.clone(), LockManager::builder().store(store).build().await.unwrap(), Arc::default())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_finds_out_an_unsafe_function() {
+    #[distributed_lock(key = "order:<id>", idempotent = "24h", on_drop = finish)]
+    async fn pay_again(provider: Arc<Provider>, id: u32) -> Result<u32, PayError> {
+        provider.charge().await
+    }
+
+    let (store, locks, provider) = start().await;
+    store.crash(|_| pay_again(provider.clone(), 1)).await;
+    assert_eq!(locks.scope(pay_again(provider, 1)).await.unwrap(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_charge_before_a_crash_is_recovered_at_once() {
+    let (store, locks, provider) = start().await;
+    store.crash(|_| pay(provider.clone(), 1, Duration::ZERO)).await;
+    assert_eq!(locks.scope(pay(provider.clone(), 1, Duration::ZERO)).await.unwrap(), 1);
+    assert_eq!(provider.charges(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() {
+    let (store, locks, provider) = start().await;
+    let begin = Instant::now();
+    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+
+    let Err(PayError::Lock(early)) = locks.scope(pay(provider.clone(), 1, 10 * SECOND)).await else { panic!() };
+    assert!(early.is_transient() && early.http_status() == 503);
+    assert!(early.to_string().ends_with("its effect may still appear, so try again in 14.5s"), "{early}");
+
+    assert_eq!(locks.scope(pay(provider.clone(), 1, 30 * SECOND)).await.unwrap(), 1);
+    assert_eq!(begin.elapsed().as_secs(), 5 + 20 + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_retry_does_not_wait() {
+    let (store, locks, provider) = start().await;
+    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    sleep(25 * SECOND).await;
+    assert_eq!(locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_ends_the_wait_for_settle() {
+    let (store, locks, provider) = start().await;
+    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    let retry = tokio::spawn(locks.scope(pay(provider, 1, 60 * SECOND)));
+    sleep(SECOND).await;
+    locks.shutdown(DAY).await;
+    assert!(matches!(retry.await.unwrap(), Err(PayError::Lock(LockError::ShuttingDown))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_and_doubts_end_with_idempotent() {
+    let (store, locks, provider) = start().await;
+    locks.scope(pay(provider.clone(), 1, Duration::ZERO)).await.unwrap();
+    store.crash(|_| pay(provider.clone(), 2, Duration::ZERO)).await;
+    sleep(DAY.checked_sub(10 * SECOND).unwrap()).await;
+    assert_eq!(locks.doubts("").await.unwrap().len(), 1);
+    sleep(10 * SECOND).await;
+    assert_eq!(locks.doubts("").await.unwrap(), []);
+    assert_eq!(locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(), 3);
+}
+
+/// Otherwise the mark would be gone before anybody can get the lock.
+#[tokio::test(start_paused = true)]
+async fn a_mark_outlasts_a_ttl_above_idempotent() {
+    let (store, locks, provider) = start().await;
+    let pay =
+        |locks: LockManager| locks.lock("k").ttl(30 * SECOND).idempotent(SECOND).at_most_once().run(provider.charge());
+    store.crash(pay).await;
+    sleep(29 * SECOND).await;
+    assert!(matches!(pay(locks).await, Err(PayError::Lock(LockError::InDoubt { .. }))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
+    let (store, locks, provider) = start().await;
+    let call = || locks.lock("k").idempotent(DAY).at_most_once().run(provider.charge());
+    let refused = locks.lock("k").run(async {
+        // The nested call looks for a result in 10 ms, and then writes its mark.
+        store.delay(SECOND / 100);
+        let outage = async {
+            sleep(SECOND / 200).await;
+            store.drop_replies(u32::MAX);
+        };
+        tokio::join!(call(), outage).0
+    });
+    let Err(PayError::Lock(error)) = refused.await else { panic!() };
+    assert!(error.is_transient() && error.to_string().contains("mark the start of `k`"), "{error}");
+    store.drop_replies(0);
+    sleep(10 * SECOND).await;
+    assert_eq!(call().await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn listeners_hear_of_each_doubt() {
+    let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
+    let builder = LockManager::builder().url("memory://").listener(move |event| {
+        if let LockEventKind::InDoubt { outcome, .. } = event.kind {
+            sender.send(outcome).unwrap();
+        }
+    });
+    let locks = builder.build().await.unwrap();
+    let request = || locks.lock("k").idempotent(DAY).at_most_once();
+    let times_out = || async { Err::<u32, _>(PayError::Timeout) };
+    request().run(times_out()).await.unwrap_err();
+    request().run(times_out()).await.unwrap_err();
+    request().recover(DAY, || async { Ok(None) }).run(times_out()).await.unwrap_err();
+    request().recover(Duration::ZERO, || async { Ok(None) }).run(times_out()).await.unwrap_err();
+    request().recover(DAY, || async { Ok(Some(1)) }).run(times_out()).await.unwrap();
+    for expected in ["left", "refused", "settling", "reran", "left", "recovered"] {
+        assert_eq!(outcomes.recv().await, Some(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_fired_at_its_due_time() {
+    #[scheduled(key = "report", cron = "0 2 * * *", tz = "UTC")]
+    async fn report(runs: Arc<Mutex<u32>>) {
+        *runs.lock().unwrap() += 1;
+    }
+
+    follow_tokio_clock(UNIX_EPOCH + DAY);
+    let (store, runs) = (TestStore::new(), Arc::<Mutex<u32>>::default());
+    for day in 1..=2 {
+        let status = store.fire("report", report(runs.clone())).await.unwrap();
+        assert_eq!(status.last_due, Some(UNIX_EPOCH + day * DAY + 7_200 * SECOND));
+        assert_eq!(*runs.lock().unwrap(), day);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_takes_virtual_time() {
+    let (store, locks, _) = start().await;
+    let begin = Instant::now();
+    store.refuse(u32::MAX);
+    assert!(locks.lock("k").wait(3_600 * SECOND).acquire().await.unwrap_err().is_busy());
+    assert_eq!(begin.elapsed().as_secs(), 3_600);
+}

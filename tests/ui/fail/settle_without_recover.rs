@@ -1,0 +1,8 @@
+use distlock::{LockError, distributed_lock};
+
+#[distributed_lock(key = "order:<id>", idempotent = "24h", at_most_once, settle = "20s")]
+async fn pay(id: u64) -> Result<u32, LockError> {
+    Ok(7)
+}
+
+fn main() {}
