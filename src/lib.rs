@@ -28,6 +28,7 @@
 //! | connect to Redis, Sentinel, a cluster, several servers, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes or a folder | [`LockManagerBuilder::url`] |
 //! | take the settings from the environment or a file | [`LockManagerBuilder::env`], [`Config`] |
 //! | do some work once, and return its result to repeated calls | [idempotent calls](macro@distributed_lock#idempotent-calls) |
+//! | never repeat work after a crash | [interrupted calls](macro@distributed_lock#interrupted-calls), [`LockManager::doubts`] |
 //! | answer requests with an `Idempotency-Key` once | the module `http` |
 //! | finish the work when its caller leaves | [`OnDrop`] |
 //! | do blocking work under the lock | [`Lease::spawn_blocking`] |
@@ -55,7 +56,7 @@
 //! - `etcd`, `zookeeper`, `kubernetes`: the URLs of these stores. `etcd` and `kubernetes` include `tls`.
 //! - `zookeeper-tls`: `zookeepers://` URLs. It needs a C compiler.
 //! - `metrics`: counters and histograms through the crate `metrics`.
-//! - `test-util`: locks in memory that fail on demand, and `assert_locked!`.
+//! - `test-util`: locks in memory that fail on demand, crashes, virtual time, and `assert_locked!`.
 //! - `conformance`: the tests that every store must pass.
 //!
 //! # Guides
