@@ -208,10 +208,9 @@ impl LockManager {
     /// ```
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let key = Key::new(key.into())?;
-        // The mark goes first. Without its result, it would be a doubt.
         #[cfg(feature = "idempotent")]
-        if self.clear_mark(&key).await? {
-            return self.engine.forget(&key).await.map(|_| true);
+        if Box::pin(self.forget_with_mark(&key)).await? {
+            return Ok(true);
         }
         self.engine.forget(&key).await
     }

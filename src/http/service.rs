@@ -82,9 +82,8 @@ where
         let (ready, config) = (std::mem::replace(&mut self.inner, clone), self.config.clone());
         let future = Box::pin(async {
             match once(ready, config, request).await {
-                Ok(response) => Ok(response),
+                Ok(response) | Err(NotSaved::Definite(response)) => Ok(response),
                 Err(NotSaved::Problem(problem)) => Ok(problem.response()),
-                Err(NotSaved::Definite(response)) => Ok(response),
                 Err(NotSaved::Returned(returned)) => returned,
             }
         });

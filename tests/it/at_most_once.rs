@@ -98,6 +98,17 @@ async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
+    let (store, locks, provider) = start().await;
+    let nested =
+        |locks: LockManager| locks.lock("order:1").ttl(60 * SECOND).run(pay(provider.clone(), 1, Duration::ZERO));
+    timeout(SECOND / 2, store.crash(nested)).await.unwrap_err();
+    let begin = Instant::now();
+    locks.scope(pay(provider, 1, DAY)).await.unwrap();
+    assert_eq!(begin.elapsed().as_secs(), 60 + 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_late_retry_does_not_wait() {
     let (store, locks, provider) = start().await;
     timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();

@@ -17,10 +17,11 @@ static RUNTIMES: Mutex<Vec<(Id, Instant, Duration)>> = Mutex::new(Vec::new());
 
 /// Makes the running runtime follow its own clock, which now shows `start`, until the runtime ends.
 pub(crate) fn follow(start: Duration) {
-    let registration = Registration(Handle::current().id());
+    let runtime = Handle::current();
+    let registration = Registration(runtime.id());
     RUNTIMES.lock().push((registration.0, Instant::now(), start));
     IS_USED.store(true, Ordering::Relaxed);
-    tokio::spawn(async move {
+    runtime.spawn(async move {
         let _registration = registration;
         pending::<()>().await;
     });

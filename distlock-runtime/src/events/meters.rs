@@ -20,7 +20,7 @@ pub(super) fn count(subject: Reporter<'_>, event: Event<'_>) {
         Event::Replayed { waited: time } => waited("replayed", time),
         Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject).to_vec()).increment(1),
         Event::InDoubt(outcome) => {
-            counter!("distlock_doubts_total", with(&labels(subject), "result", outcome)).increment(1)
+            counter!("distlock_doubts_total", with(&labels(subject), "result", outcome)).increment(1);
         }
         Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject).to_vec()).increment(1),
         // Each lock counts, however many a call has.

@@ -174,9 +174,10 @@ impl Watchdog {
     /// Saves the result of a call that has ended, and then releases its locks. The lease is renewed until then.
     pub(crate) fn save_and_release(&self, lease: &Lease, saving: Acquisition, parked: Option<Parked>) {
         self.unsaved.add(&saving);
-        // A parked result is sent when it is dropped, unless it is on its way already.
-        if parked.is_none() {
-            self.shared.release(Leftover::with_result(saving, lease.clone()), Time::now());
+        match parked {
+            // A parked result is sent when it is dropped, unless it is on its way already.
+            Some(parked) => drop(parked),
+            None => self.shared.release(Leftover::with_result(saving, lease.clone()), Time::now()),
         }
     }
 

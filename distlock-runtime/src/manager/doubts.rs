@@ -1,7 +1,5 @@
 //! Finding the keys in doubt, and ending a doubt.
 
-use std::pin::Pin;
-
 use serde::Serialize;
 
 use crate::call::at_most_once::Doubt;
@@ -72,18 +70,22 @@ impl LockManager {
             .await
     }
 
-    /// Clears the mark of `key`, and returns whether there was one. It takes the lock, so that it never clears the mark of a live call.
-    pub(super) fn clear_mark<'a>(&'a self, key: &'a Key) -> Pin<Box<impl Future<Output = Result<bool, LockError>>>> {
-        let failed = move |source| failed(format!("forget the result of `{key}`"), source);
-        Box::pin(async move {
-            if !self.engine.has_mark(key).await.map_err(failed)? {
-                return Ok(false);
-            }
-            let clear = async {
-                self.engine.clone().clear_mark(&Lease::current().unwrap_or_else(Lease::none)).await.map_err(failed)
-            };
-            self.lock(key.clone()).run(clear).await
-        })
+    /// Forgets the mark and the result of `key`. Returns `false`, and does nothing, if there is no mark.
+    ///
+    /// It holds the lock meanwhile, so that it removes neither the mark of a live call nor the result of the next one.
+    pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
+        let failed = |source| failed(format!("forget the result of `{key}`"), source);
+        if !self.engine.has_mark(key).await.map_err(failed)? {
+            return Ok(false);
+        }
+        let forget = async {
+            // The mark goes first. Without its result, it would be a doubt.
+            let lease = Lease::current().unwrap_or_else(Lease::none);
+            self.engine.clone().clear_mark(&lease).await.map_err(failed)?;
+            lease.ensure_held()?;
+            self.engine.forget(key).await.map(|_| true)
+        };
+        self.lock(key.clone()).run(forget).await
     }
 }
 

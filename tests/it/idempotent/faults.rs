@@ -11,7 +11,7 @@ async fn on(store: &TestStore) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_lost_lock_saves_nothing() {
+async fn a_result_is_saved_after_a_loss_if_nobody_came_first() {
     let store = TestStore::new();
     let locks = on(&store).await;
     let lost = locks.lock("k").idempotent(DAY).run(async {
@@ -19,7 +19,7 @@ async fn a_lost_lock_saves_nothing() {
         Ok::<_, LockError>(7)
     });
     assert!(matches!(lost.await, Err(LockError::Lost { reason: LostReason::Gone, .. })));
-    assert_eq!(pay(locks.lock("k"), &Work::default()).await.unwrap(), 1);
+    assert_eq!(pay(locks.lock("k"), &Work::default()).await.unwrap(), 7);
 }
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn a_nested_call_has_a_result_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_nested_call_saves_nothing_under_a_lost_lock() {
+async fn a_nested_result_is_saved_after_a_loss_if_nobody_came_first() {
     let store = TestStore::new();
     let (locks, work) = (on(&store).await, Work::default());
     let outer = locks.lock("k").run(async {
@@ -49,7 +49,7 @@ async fn a_nested_call_saves_nothing_under_a_lost_lock() {
             .await
     });
     assert!(matches!(outer.await, Err(LockError::Lost { .. })));
-    assert_eq!(pay(locks.lock("k"), &work).await.unwrap(), 1);
+    assert_eq!(pay(locks.lock("k"), &work).await.unwrap(), 7);
 }
 
 #[tokio::test]

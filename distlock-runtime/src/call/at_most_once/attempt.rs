@@ -1,5 +1,6 @@
 //! One attempt of an at-most-once call, and what becomes of its mark.
 
+use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,6 +12,9 @@ use crate::lease::{Lease, Mark};
 use crate::store::{Boxed, Renewed, StoreError};
 use crate::sync::Mutex;
 use crate::{LockError, events, task};
+
+/// The longest pause between two tries to close a mark.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 pub(crate) struct Attempt {
     pub(super) lease: Lease,
@@ -47,12 +51,12 @@ impl Attempt {
         let attempt = Arc::new(Attempt {
             lease: lease.clone(),
             slot: Slot::of(guard.engine().clone(), request),
-            mark: OwnMark::new(request, token),
+            mark: OwnMark::new(request, token, root.request().terms.ttl),
             phase: Mutex::new(Phase::Unmarked),
             found: Mutex::default(),
             refusal: Mutex::default(),
         });
-        // Each renewal from now on refreshes the mark. An earlier one was sent before the mark's first write.
+        // Each renewal from now on refreshes the mark. The mark's first write covers the renewals that were sent before.
         root.add_mark(Arc::downgrade(&attempt) as Weak<dyn Mark>);
         guard.mark = Some(attempt.clone());
         Some(attempt)
@@ -126,15 +130,21 @@ impl Attempt {
 
     /// Tries to close the mark `until` some time. Returns `false` if a later try may succeed.
     async fn close_until(&self, until: Time) -> bool {
+        let engine = &self.slot.engine;
+        let mut pause = Duration::from_millis(10);
         loop {
             let Err(error) = self.write_end().await else { return true };
-            if !error.is_transient() || self.slot.engine.pause_after(&error, &self.slot.request, until).await.is_err() {
+            if !error.is_transient() {
                 self.report(
                     "left",
                     "the end of the attempt couldn't be saved in its mark, so the key may stay in doubt",
                 );
                 return true;
             }
+            // The first pause also works during a shutdown. The second one waits out an outage.
+            let _ = engine.until(Time::now().saturating_add(pause), pending::<()>()).await;
+            let _ = engine.pause_after(&error, &self.slot.request, until).await;
+            pause = MAX_PAUSE.min(2 * pause);
             if Time::now() >= until {
                 return false;
             }
@@ -164,7 +174,7 @@ impl Mark for Attempt {
     fn outlive_lease(self: Arc<Self>) {
         let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() else { return };
         task::spawn_on(&runtime, async move {
-            // A body that is cancelled is gone by then.
+            // Most bodies are cancelled within this pause, and then nothing is sent.
             let mut pause = Duration::from_millis(10);
             loop {
                 tokio::time::sleep(pause).await;
@@ -173,7 +183,7 @@ impl Mark for Attempt {
                 {
                     return;
                 }
-                pause = self.lease.request().terms.ttl / 3;
+                pause = self.lease.root_of(self.lease.request().keys.given_first()).request().terms.ttl / 3;
             }
         });
     }

@@ -40,12 +40,12 @@ pub(super) struct OwnMark {
 }
 
 impl OwnMark {
-    /// `token` is that of the key's lock.
-    pub(super) fn new(request: &Request, token: &str) -> OwnMark {
+    /// `token` and `ttl` are those of the key's lock. In a nested call, an outer call holds that.
+    pub(super) fn new(request: &Request, token: &str, ttl: Duration) -> OwnMark {
         // Nested calls share the token of their outer call.
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
         let key = request.keys.given_first().as_str();
-        let keep = keep(request);
+        let keep = keep(request, ttl);
         let mut head = Vec::with_capacity(384);
         member(&mut head, "mark", Some(1));
         member(&mut head, "token", Some(token));
@@ -53,7 +53,7 @@ impl OwnMark {
         member(&mut head, "key", Some(key).filter(|key| key.len() > MAX_WHOLE_KEY_BYTES));
         member(&mut head, "owner", Some(&*request.owner));
         member(&mut head, "since", Some(unix_millis()));
-        member(&mut head, "ttl", Some(request.terms.ttl.as_millis()));
+        member(&mut head, "ttl", Some(ttl.as_millis()));
         member(&mut head, "keep", Some(keep.as_millis()));
         identity_members(&mut head, request, token);
         OwnMark { head: String::from_utf8(head).unwrap_or_default(), keep, writes: AtomicU64::new(0) }
@@ -70,11 +70,13 @@ impl OwnMark {
     }
 }
 
-/// A mark that is kept as long as a result expires before that, so it needs no clean-up. But it also has to outlast the lock of a crashed
-/// call and `settle`. So a short `idempotent` gets that time on top, and then a successful call clears its mark.
-fn keep(request: &Request) -> Duration {
+/// Returns for how long a mark is kept.
+///
+/// With the time of `idempotent`, the mark expires before the result, and needs no clean-up. But it also has to outlast the lock of a
+/// crashed call and `settle`. So a short `idempotent` gets that time on top, and then a successful call clears its mark.
+fn keep(request: &Request, ttl: Duration) -> Duration {
     let keep = request.terms.idempotent.unwrap_or_default();
-    let margin = request.terms.ttl + request.terms.settle.unwrap_or_default();
+    let margin = ttl + request.terms.settle.unwrap_or_default();
     if keep >= 10 * margin { keep } else { keep + margin }
 }
 

@@ -94,11 +94,12 @@ async fn decide(attempt: &Attempt, answered: Option<Question>) -> Result<Option<
     if let Some(mark) = earlier {
         return Box::pin(question(attempt, mark)).await.map(Some);
     }
+    // After the loss of the lease, only the mark of a running attempt is refreshed. So this comes before the log, which may be slow.
+    attempt.enter(Phase::Running);
     if settled.is_some() {
         attempt
             .report("reran", "the key was in doubt, and `recover` has found nothing after `settle`; the function runs");
     }
-    attempt.enter(Phase::Running);
     Ok(None)
 }
 

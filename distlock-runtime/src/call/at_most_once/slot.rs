@@ -26,13 +26,15 @@ pub(super) struct Slot {
     pub(super) engine: Arc<Engine>,
     /// The request for the lock of the mark's key.
     pub(super) request: Arc<Request>,
+    /// Keeps a refresh and the end of one attempt from refusing each other.
+    turn: tokio::sync::Mutex<()>,
 }
 
 impl Slot {
     pub(super) fn of(engine: Arc<Engine>, call: &Request) -> Slot {
         let key = mark_key(call.keys.given_first().as_str());
         let terms = Terms { fencing_token: false, ..call.terms };
-        Slot { engine, request: Arc::new(call.part(key.into(), &terms)) }
+        Slot { engine, request: Arc::new(call.part(key.into(), &terms)), turn: tokio::sync::Mutex::default() }
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -62,6 +64,8 @@ impl Slot {
         change: impl FnOnce(Option<&str>) -> Option<String>,
     ) -> Result<bool, StoreError> {
         let store = &*self.engine.store;
+        // After this time, the lock in the store decides.
+        let _turn = self.engine.until(Time::now().saturating_add(timeout), self.turn.lock()).await;
         let mut lock = SlotLock::new(self);
         lock.acquisition.note_time();
         let acquired = store.acquire(&lock.acquisition.locks(timeout)).await?;
