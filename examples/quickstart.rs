@@ -1,65 +1,89 @@
-//! Three processes pay the same three orders, and the first one that gets a lock is killed. Each order is charged once.
+//! Three processes pay the same three orders. The first one is killed after it has charged, and before it has saved its receipt.
+//! Another process finds that charge, so each order is charged once.
 //!
-//! `cargo run --example quickstart` keeps locks and results in a temporary folder. `DISTLOCK_URL` names another store: start it a second
-//! time there, and it charges nothing.
+//! `cargo run --example quickstart` keeps locks and results in a temporary folder. `DISTLOCK_URL` names another store.
 
 use std::error::Error;
-use std::io::{BufRead, BufReader};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, id as process};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use distlock::{LockError, LockManager, distributed_lock};
+use distlock::{LockManager, distributed_lock};
 
-// One lock and one result for each order. If its holder dies, the lock is free after three seconds.
-#[distributed_lock(key = "order:<id>", ttl = "3s", wait = "60s", idempotent = "24h", on_drop = finish)]
-async fn pay(id: u64, marker: String) -> Result<String, LockError> {
-    // The first process to get here hangs before it charges.
-    if std::fs::File::create_new(marker).is_ok() {
-        println!("{} holds the lock of order {id}, and hangs", process());
+type AnyError = Box<dyn Error + Send + Sync>;
+
+/// Stands for the payment provider: a file with one line for each charge.
+const CHARGES: &str = "charges.txt";
+
+// One lock and one result for each order. If its holder dies, the lock is free after three seconds, and the next call runs `recover`.
+#[distributed_lock(
+    key = "order:<id>", ttl = "3s", wait = "60s", idempotent = "24h", on_drop = finish,
+    recover = find_charge(id), settle = "5s"
+)]
+async fn pay(id: u64) -> Result<String, AnyError> {
+    let receipt = format!("receipt {} for order {id}", process());
+    File::options().append(true).open(CHARGES)?.write_all(format!("{receipt}\n").as_bytes())?;
+    println!("{} charges order {id}", process());
+    // The first process to get here never returns its receipt.
+    if File::create_new("hung").is_ok() {
+        println!("{} hangs", process());
         std::future::pending::<()>().await;
     }
-    println!("{} charges order {id}", process());
-    Ok(format!("receipt {}-{id}", process()))
+    Ok(receipt)
+}
+
+/// Asks the provider whether an interrupted call has charged.
+#[allow(clippy::unused_async, reason = "a real provider is asked over the network")]
+async fn find_charge(id: u64) -> Result<Option<String>, AnyError> {
+    println!("{} finds order {id} in doubt, and asks the provider", process());
+    Ok(fs::read_to_string(CHARGES)?.lines().find(|line| line.ends_with(&format!(" {id}"))).map(str::to_owned))
 }
 
 #[tokio::main]
-async fn worker(url: &str, marker: &str) -> Result<(), LockError> {
+async fn worker(url: &str, first_order: u64) -> Result<(), AnyError> {
     let locks = LockManager::connect(url).await?;
     locks.install()?; // all annotated functions of this process use it from now on
-    for id in 1..=3 {
-        let receipt = pay(id, marker.to_owned()).await?;
-        println!("{} has {receipt} for order {id}", process());
+    for id in first_order..first_order + 3 {
+        println!("{} has {}", process(), pay(id).await?);
     }
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
-    if let [_, url, marker] = &std::env::args().collect::<Vec<_>>()[..] {
-        return Ok(worker(url, marker)?);
+fn main() -> Result<(), AnyError> {
+    if let [_, url, first_order] = &std::env::args().collect::<Vec<_>>()[..] {
+        return worker(url, first_order.parse()?);
     }
     let folder = tempfile::tempdir()?;
+    File::create(folder.path().join(CHARGES))?;
     let url = std::env::var("DISTLOCK_URL").unwrap_or_else(|_| format!("file://{}/locks", folder.path().display()));
+    // Each run has new orders, because the store may still have the receipts of an earlier run.
+    let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
     let (output, input) = std::io::pipe()?;
     let mut workers = Vec::new();
     for _ in 0..3 {
         let mut worker = Command::new(std::env::current_exe()?);
-        workers.push(worker.arg(&url).arg(folder.path().join("hung")).stdout(input.try_clone()?).spawn()?);
+        workers.push(worker.args([&url, &first_order]).current_dir(&folder).stdout(input.try_clone()?).spawn()?);
     }
     drop(input);
-    let (mut charges, mut receipts) = (0, 0);
+    let mut receipts = Vec::new();
     for line in BufReader::new(output).lines() {
         let line = line?;
         println!("process {line}");
-        charges += usize::from(line.contains("charges"));
-        receipts += usize::from(line.contains("receipt"));
-        for worker in workers.iter_mut().filter(|worker| line.starts_with(&format!("{} holds", worker.id()))) {
+        receipts.extend(line.split_once(" has ").map(|(_, receipt)| receipt.to_owned()));
+        for worker in workers.iter_mut().filter(|worker| line == format!("{} hangs", worker.id())) {
             worker.kill()?;
             println!("process {} is killed, and the others wait for its lease to end", worker.id());
         }
     }
     workers.iter_mut().try_for_each(|worker| worker.wait().map(drop))?;
-    println!("3 processes, 3 orders, {charges} charges");
-    assert!(charges <= 3 && receipts >= 6, "an order was charged twice, or not at all");
+    let charges = fs::read_to_string(folder.path().join(CHARGES))?;
+    println!("3 processes, 3 orders, {} charges", charges.lines().count());
+    assert_eq!(charges.lines().count(), 3, "an order was charged twice, or not at all");
+    for charge in charges.lines() {
+        let copies = receipts.iter().filter(|receipt| *receipt == charge).count();
+        assert_eq!(copies, 2, "both survivors must have {charge}");
+    }
     Ok(())
 }
