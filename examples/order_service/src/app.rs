@@ -23,7 +23,7 @@ pub struct App {
 }
 
 impl App {
-    /// Connects to the database and to Redis.
+    /// Connects to the database and to the store of the locks.
     ///
     /// # Errors
     ///
@@ -36,10 +36,10 @@ impl App {
         Ok(App { config, store, locks, provider })
     }
 
-    /// The longest time that a request may hold its locks. It is enough to ask about an earlier payment, to charge, and to wait for the
-    /// database. A request that takes longer hangs, and must not keep others waiting.
+    /// The longest time that a request may hold its locks. distlock leaves half of it to the function after `recover`, and that half is
+    /// enough to charge and to wait for the database. A request that takes longer hangs, and must not keep others waiting.
     pub(crate) fn max_hold(&self) -> Duration {
-        let longest = self.config.longest_charge().saturating_add(self.store.patience());
+        let longest = self.config.provider_timeout.saturating_add(self.store.patience()).saturating_mul(2);
         // distlock refuses a `max_hold` below the ttl.
         longest.max(self.config.ttl)
     }
@@ -64,12 +64,18 @@ pub async fn check_lock_options(config: &ServeConfig) -> Result<(), LockError> {
     LockManager::in_memory().lock("check").ttl(config.ttl).wait(config.wait).run(async { Ok(()) }).await
 }
 
-async fn locks(config: &ServeConfig) -> Result<LockManager, LockError> {
-    let builder = LockManager::builder().url(config.redis.as_deref().unwrap_or("memory://")).ttl(config.ttl);
-    match &config.owner {
-        Some(owner) => builder.owner(owner).build().await,
-        None => builder.build().await,
+async fn locks(config: &ServeConfig) -> Result<LockManager, Failure> {
+    let url = match &config.locks {
+        Some(url) => url.clone(),
+        None => format!("file://{}", std::path::absolute("orders.db.locks")?.display()),
+    };
+    let mut builder = LockManager::builder().url(url).ttl(config.ttl);
+    if let Some(owner) = &config.owner {
+        builder = builder.owner(owner);
     }
+    let locks = builder.build().await?;
+    locks.migrate().await?;
+    Ok(locks)
 }
 
 fn warn_of_gaps(config: &ServeConfig) {
@@ -84,13 +90,13 @@ fn warn_of_gaps(config: &ServeConfig) {
 
 #[cfg(test)]
 impl App {
-    /// With a database in the folder, locks in memory, and no provider.
+    /// With a database in the folder, and locks in memory.
     pub(crate) async fn in_folder(folder: &tempfile::TempDir) -> App {
         use crate::config::{Cli, Role};
         use clap::Parser as _;
 
         let database = format!("sqlite:{}", folder.path().join("orders.db").display());
-        let arguments = ["order-service", "serve", "--database", &database, "--provider", "http://127.0.0.1:1"];
+        let arguments = ["order-service", "serve", "--database", &database, "--locks", "memory://"];
         let Role::Serve(config) = Cli::parse_from(arguments).role else { panic!("another role") };
         App::connect(config).await.unwrap()
     }

@@ -32,9 +32,10 @@ pub struct ServeConfig {
     /// `sqlite:FILE` or `postgres://..`.
     #[arg(long, env = "DATABASE_URL", default_value = "sqlite:orders.db")]
     pub database: String,
-    /// Where the locks are, for example `redis://127.0.0.1`; without it they are in memory, for one instance alone.
-    #[arg(long, env = "REDIS_URL")]
-    pub redis: Option<String>,
+    /// The store of the locks, such as `redis://127.0.0.1` or `postgres://..`. It has to keep its data over a restart. Default: the folder
+    /// `orders.db.locks`, for instances on one machine.
+    #[arg(long, env = "DISTLOCK_URL")]
+    pub locks: Option<String>,
     /// The payment provider.
     #[arg(long, env = "PROVIDER_URL", default_value = "http://127.0.0.1:8081")]
     pub provider: String,
@@ -50,8 +51,8 @@ pub struct ServeConfig {
     /// How long the provider may take to answer. Longer than the ttl: the lease is renewed meanwhile.
     #[arg(long, env = "PROVIDER_TIMEOUT", default_value = "10s", value_parser = some_time)]
     pub provider_timeout: Duration,
-    /// How long a payment stays pending before the provider is asked what became of it. Until then, its charge may still appear in the
-    /// provider's list. Default: twice the provider's time-out, and 5 seconds that may pass before the request is sent.
+    /// How long after an interrupted payment its charge may still appear in the provider's list. Until then, the order isn't charged again.
+    /// Default: twice the provider's time-out.
     #[arg(long, env = "SETTLE_AFTER", value_parser = humantime::parse_duration)]
     pub settle_after: Option<Duration>,
     /// How often the reconciliation runs, on one of all instances. `24h` means at midnight of UTC.
@@ -62,19 +63,16 @@ pub struct ServeConfig {
     pub owner: Option<String>,
 }
 
-/// The longest time between saving a payment as pending and asking the provider for the charge. After that, nothing is sent.
-pub const SENDING_MARGIN: Duration = Duration::from_secs(5);
-
 impl ServeConfig {
     /// The time after which the provider's list says for certain whether a charge was made.
     pub fn settle_after(&self) -> Duration {
         self.settle_after.unwrap_or(self.longest_charge())
     }
 
-    /// The longest time from saving a payment as pending until the provider lists its charge. We assume that a request arrives within the
+    /// The longest time from sending a request until the provider lists its charge. We assume that a request arrives within the
     /// provider's time-out, and that the provider lists the charge within the same time after that.
     pub fn longest_charge(&self) -> Duration {
-        SENDING_MARGIN.saturating_add(self.provider_timeout.saturating_mul(2))
+        self.provider_timeout.saturating_mul(2)
     }
 }
 
@@ -110,6 +108,8 @@ pub enum Protection {
     Lock,
     /// distlock saves the receipt of the order, and nothing else remembers it.
     Idempotent,
+    /// The same with `recover`: the attribute alone, without a look at the database.
+    Recover,
     /// All that [`pay`](crate::pay::pay) does.
     All,
 }
@@ -135,10 +135,10 @@ mod tests {
 
     /// A request may be on its way for nearly the whole time-out, and the provider then needs its own time.
     #[test]
-    fn a_payment_is_settled_after_two_time_outs_and_the_margin() {
+    fn a_payment_is_settled_after_two_time_outs() {
         let arguments = ["order-service", "serve", "--provider-timeout", "7s"];
         let Role::Serve(config) = Cli::parse_from(arguments).role else { panic!("another role") };
-        assert_eq!(config.settle_after(), Duration::from_secs(7 + 7 + 5));
+        assert_eq!(config.settle_after(), Duration::from_secs(7 + 7));
     }
 
     #[test]

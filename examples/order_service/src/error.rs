@@ -23,26 +23,12 @@ pub enum Error {
     /// The idempotency key was used for something else. Usually distlock notices that, and returns [`LockError::DifferentRequest`].
     #[error("an earlier request was a different one")]
     DifferentRequest,
-    /// The provider was asked before, by somebody who didn't live to hear the answer.
-    #[error("an earlier payment of this order may still be charged")]
-    Unsettled {
-        /// Until the provider can be asked for what became of it.
-        remaining: Duration,
-    },
-    /// So much time went by since the payment was saved as pending that nothing was sent to the provider.
-    #[error("it took too long to get to the payment provider; nothing was sent")]
-    Delayed,
     /// The provider made no charge.
     #[error("the payment provider made no charge: {0}")]
     NotCharged(String),
     /// The provider gave no answer, so that there may be a charge.
-    #[error("the payment provider didn't answer: {why}")]
-    NoAnswer {
-        /// What was seen of it.
-        why: String,
-        /// Until it can be asked for what became of it.
-        remaining: Duration,
-    },
+    #[error("the payment provider didn't answer: {0}")]
+    NoAnswer(String),
     /// The provider could not be asked for its charges.
     #[error(transparent)]
     Provider(#[from] Unreachable),
@@ -84,12 +70,11 @@ impl Error {
             Error::Lock(LockError::Busy { .. }) => "busy",
             Error::Lock(LockError::Lost { .. }) => "lost",
             Error::Lock(LockError::DifferentRequest { .. }) | Error::DifferentRequest => "different_request",
+            Error::Lock(LockError::InDoubt { .. }) => "in_doubt",
             Error::Lock(_) => "lock",
             Error::Late => "late",
-            Error::Unsettled { .. } => "unsettled",
-            Error::Delayed => "delayed",
             Error::NotCharged(_) => "not_charged",
-            Error::NoAnswer { .. } => "no_answer",
+            Error::NoAnswer(_) => "no_answer",
             Error::Provider(_) => "provider",
             Error::NotEnough(_) => "not_enough",
             Error::NotFound(_) => "not_found",
@@ -101,21 +86,19 @@ impl Error {
         }
     }
 
-    /// The status that says it.
+    /// Returns the HTTP status. An `IdempotencyLayer` saves a 404, and a 409 without `Retry-After`, so only final errors get those.
     pub fn status(&self) -> StatusCode {
         match self {
             // After a lost lock, the next request finds out what was done. So that is a 503 here.
             Error::Lock(error) if !error.is_lost() => {
                 StatusCode::from_u16(error.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
             }
-            Error::Unsettled { .. } | Error::NotEnough(_) => StatusCode::CONFLICT,
+            Error::NotEnough(_) => StatusCode::CONFLICT,
             Error::DifferentRequest | Error::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-            Error::Lock(_) | Error::Late | Error::Delayed | Error::TimedOut | Error::Redis(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Error::Lock(_) | Error::Late | Error::TimedOut | Error::Redis(_) => StatusCode::SERVICE_UNAVAILABLE,
             Error::Unreadable { status, .. } => *status,
             Error::NotCharged(_) | Error::Provider(_) => StatusCode::BAD_GATEWAY,
-            Error::NoAnswer { .. } => StatusCode::GATEWAY_TIMEOUT,
+            Error::NoAnswer(_) => StatusCode::GATEWAY_TIMEOUT,
             Error::NotFound(_) => StatusCode::NOT_FOUND,
             Error::Store(why) if store::is_away(why) => StatusCode::SERVICE_UNAVAILABLE,
             Error::Store(_) | Error::Stopped => StatusCode::INTERNAL_SERVER_ERROR,
@@ -126,13 +109,24 @@ impl Error {
     fn message(&self) -> String {
         match self {
             Error::Lock(LockError::Busy { .. }) => "another request is working on this; try again later".to_owned(),
+            Error::Lock(LockError::InDoubt { .. }) => {
+                "an earlier payment of this order may still be charged".to_owned()
+            }
             Error::Lock(LockError::InvalidKey { .. }) => "a value in the request is empty or too long".to_owned(),
             Error::Lock(LockError::DifferentRequest { .. }) => Error::DifferentRequest.to_string(),
-            Error::NoAnswer { .. } => "the payment provider didn't answer".to_owned(),
+            Error::NoAnswer(_) => "the payment provider didn't answer".to_owned(),
             Error::Lock(_) | Error::Provider(_) | Error::Store(_) | Error::Redis(_) => {
                 "this can't be done at the moment; try again later".to_owned()
             }
-            _ => self.to_string(),
+            Error::Late
+            | Error::DifferentRequest
+            | Error::NotCharged(_)
+            | Error::NotEnough(_)
+            | Error::NotFound(_)
+            | Error::Invalid(_)
+            | Error::Unreadable { .. }
+            | Error::TimedOut
+            | Error::Stopped => self.to_string(),
         }
     }
 
@@ -140,10 +134,23 @@ impl Error {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             // The holder may renew its lease, so this is no promise; but if the holder has died, it is exact.
-            Error::Lock(LockError::Busy { remaining, .. })
-            | Error::Unsettled { remaining }
-            | Error::NoAnswer { remaining, .. } => Some(*remaining),
-            _ => None,
+            Error::Lock(LockError::Busy { remaining, .. }) => Some(*remaining),
+            Error::Lock(LockError::InDoubt { retry_after, .. }) => *retry_after,
+            // The next request looks for the charge, which may be there already.
+            Error::NoAnswer(_) => Some(Duration::from_secs(1)),
+            Error::Lock(_)
+            | Error::Late
+            | Error::DifferentRequest
+            | Error::NotCharged(_)
+            | Error::Provider(_)
+            | Error::NotEnough(_)
+            | Error::NotFound(_)
+            | Error::Invalid(_)
+            | Error::Unreadable { .. }
+            | Error::TimedOut
+            | Error::Stopped
+            | Error::Store(_)
+            | Error::Redis(_) => None,
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::app::App;
 use crate::error::Error;
 use crate::pay;
-use crate::store::Order;
+use crate::provider::Charge;
 
 /// Long enough for a day's payments. Where it hangs, another instance may try.
 const LONGEST: Duration = Duration::from_secs(60 * 60);
@@ -20,7 +20,7 @@ const LONGEST: Duration = Duration::from_secs(60 * 60);
 pub struct Report {
     /// Whether it ran here. If not, another instance is at it.
     pub ran: bool,
-    /// Payments without an outcome that have one now.
+    /// Payments that were in doubt, and have an outcome now.
     pub settled: usize,
     /// Those that are too young, or could not be settled.
     pub unsettled: usize,
@@ -41,7 +41,7 @@ impl Report {
     }
 }
 
-/// Compares what the orders say with what the provider says. `POST /reconcile` calls this, too.
+/// Compares the orders with the provider's charges, and settles the payments in doubt. `POST /reconcile` calls this, too.
 ///
 /// # Errors
 ///
@@ -56,38 +56,34 @@ impl Report {
 pub async fn reconcile(app: &App) -> Result<Report, Error> {
     let mut report = Report { ran: true, ..Report::default() };
     // Before the charges are listed: an order that is paid in between would have none on the list.
-    let orders = app.store.orders_to_reconcile().await?;
-    let mut charges: BTreeMap<String, usize> = BTreeMap::new();
-    for charge in app.provider.charges().await? {
-        *charges.entry(charge.order).or_default() += 1;
-    }
-    for order in orders {
-        let count = charges.get(&order.id).copied().unwrap_or_default();
-        report.note(app, order, count).await;
+    let paid = app.store.paid_orders().await?;
+    report.compare(paid, app.provider.charges().await?);
+    for doubt in app.locks.doubts("order:").await? {
+        let Some(order) = doubt.key.strip_prefix("order:") else { continue };
+        match pay::settle(app, order).await {
+            Ok(_) | Err(Error::NotCharged(_)) => report.settled += 1,
+            Err(why) => {
+                tracing::info!(order, error = %why, "not settled yet");
+                report.unsettled += 1;
+            }
+        }
     }
     Ok(report)
 }
 
 impl Report {
-    async fn note(&mut self, app: &App, order: Order, charges: usize) {
-        if charges > 1 {
-            tracing::error!(order = order.id, charges, "charged more than once");
-            self.charged_twice.push(order.id.clone());
+    fn compare(&mut self, paid: Vec<String>, charges: Vec<Charge>) {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for charge in charges {
+            *counts.entry(charge.order).or_default() += 1;
         }
-        if order.charge.is_some() {
-            if charges == 0 {
-                tracing::error!(order = order.id, "paid, and not charged");
-                self.not_charged.push(order.id);
-            }
-            return;
+        for order in paid.into_iter().filter(|order| !counts.contains_key(order)) {
+            tracing::error!(order, "paid, and not charged");
+            self.not_charged.push(order);
         }
-        match pay::settle(app, &order.id).await {
-            Ok(true) => self.settled += 1,
-            Ok(false) => tracing::debug!(order = order.id, "somebody else has settled it meanwhile"),
-            Err(why) => {
-                tracing::info!(order = order.id, error = %why, "not settled yet");
-                self.unsettled += 1;
-            }
+        for (order, charges) in counts.into_iter().filter(|(_, charges)| *charges > 1) {
+            tracing::error!(order, charges, "charged more than once");
+            self.charged_twice.push(order);
         }
     }
 }

@@ -1,13 +1,10 @@
--- For SQLite and Postgres. Times are milliseconds since 1970, by the clock of the database: one clock for all instances.
+-- For SQLite and Postgres.
 -- `fence` is the fencing token of the last holder of the row's lock.
 
 CREATE TABLE IF NOT EXISTS orders (
     id TEXT PRIMARY KEY,
     amount BIGINT NOT NULL,
-    -- When the provider was about to be asked for the charge. NULL as soon as it is known what became of it.
-    pending_since BIGINT,
-    charge TEXT,
-    fence BIGINT NOT NULL DEFAULT 0
+    charge TEXT
 );
 
 CREATE TABLE IF NOT EXISTS accounts (

@@ -74,7 +74,8 @@ impl Store {
         select.fetch_optional(&self.pool).await?.ok_or(Error::NotFound("stock"))
     }
 
-    /// Reads how many pieces there are, as the holder of the lock: see [`Store::enter_order`].
+    /// Reads how many pieces there are, as the holder of the lock, and saves the fencing token in the same statement. So this reads all
+    /// that earlier holders have written, and the database refuses what they would write from now on.
     ///
     /// # Errors
     ///

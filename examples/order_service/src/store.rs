@@ -99,14 +99,6 @@ impl Store {
         }
     }
 
-    /// The database's time in milliseconds, as SQL.
-    pub(crate) fn now(&self) -> &'static str {
-        match self.kind {
-            Kind::Sqlite => "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
-            Kind::Postgres => "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)",
-        }
-    }
-
     /// How long a statement may wait for its turn.
     pub(crate) fn patience(&self) -> Duration {
         self.kind.patience()
@@ -121,11 +113,6 @@ impl Store {
         let ping = sqlx::query("SELECT 1").execute(&self.pool);
         tokio::time::timeout(Duration::from_secs(2), ping).await.map_err(|_| sqlx::Error::PoolTimedOut)?.map(drop)
     }
-}
-
-/// A time that SQL has counted.
-pub(crate) fn millis(count: i64) -> Duration {
-    Duration::from_millis(u64::try_from(count).unwrap_or_default())
 }
 
 /// Returns an error if a write under a lock has changed no row. Then another call was faster.

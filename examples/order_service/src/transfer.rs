@@ -135,7 +135,7 @@ impl Store {
         select.fetch_optional(&self.pool).await?.ok_or(Error::NotFound("account"))
     }
 
-    /// Reads an account's balance as the holder of its lock: see [`Store::enter_order`].
+    /// Reads an account's balance as the holder of its lock: see [`Store::enter_stock`].
     ///
     /// # Errors
     ///

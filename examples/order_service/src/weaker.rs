@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use distlock::{FencingToken, distributed_lock};
+use distlock::distributed_lock;
 
 use crate::app::App;
 use crate::config::Protection;
 use crate::error::Error;
-use crate::pay::{self, Receipt};
-use crate::provider::Charged;
+use crate::pay::{self, Receipt, charge};
 
 /// Pays an order as protected as the configuration says.
 ///
@@ -21,6 +20,7 @@ pub async fn pay(app: &Arc<App>, order: &str, amount: i64) -> Result<Receipt, Er
         Protection::None | Protection::DeviceKey => charge_if_open(app, order, amount).await,
         Protection::Lock => one_at_a_time(app, order, amount).await,
         Protection::Idempotent => once(app, order, amount).await,
+        Protection::Recover => pay::charge_once(app.clone(), order.to_owned(), amount).await,
         Protection::All => pay::pay(app.clone(), order.to_owned(), amount).await,
     }
 }
@@ -46,16 +46,5 @@ async fn charge_if_open(app: &App, order: &str, amount: i64) -> Result<Receipt, 
     match app.store.order(order).await?.charge {
         Some(charge) => Ok(Receipt { order: order.to_owned(), charge }),
         None => charge(app, order, amount).await,
-    }
-}
-
-async fn charge(app: &App, order: &str, amount: i64) -> Result<Receipt, Error> {
-    match app.provider.charge(order, amount).await {
-        Charged::Yes(charge) => {
-            app.store.save_paid(order, FencingToken::MIN, &charge).await?;
-            Ok(Receipt { order: order.to_owned(), charge })
-        }
-        Charged::No(why) => Err(Error::NotCharged(why)),
-        Charged::Unknown(why) => Err(Error::NoAnswer { why, remaining: app.config.provider_timeout }),
     }
 }

@@ -81,7 +81,7 @@ impl Service {
             "127.0.0.1:0",
             "--database",
             &database,
-            "--redis",
+            "--locks",
             &redis.url(),
             "--provider",
             &provider_address,
@@ -223,6 +223,8 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
     assert!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");
     let lost = r#"ALERTS{alertname="DistlockLockLost",reason="expired",alertstate="firing"}"#;
     eventually("the lost lock is told", async || prometheus.has_data(lost).await.is_ok()).await;
+    let left = r#"distlock_doubts_total{function="order_service::pay::charge_once",result="left"}"#;
+    eventually("the doubt of the lost lock is counted", async || prometheus.has_data(left).await.is_ok()).await;
 }
 
 #[test]

@@ -21,8 +21,14 @@ const CHARGED: [(&str, RGBColor); 4] = [
 ];
 
 /// One for each mode, after Okabe and Ito, for those who see colours in other ways, too.
-const LINES: [RGBColor; 5] =
-    [RGBColor(0, 0, 0), RGBColor(86, 180, 233), RGBColor(213, 94, 0), RGBColor(230, 159, 0), RGBColor(0, 158, 115)];
+const LINES: [RGBColor; 6] = [
+    RGBColor(0, 0, 0),
+    RGBColor(86, 180, 233),
+    RGBColor(213, 94, 0),
+    RGBColor(230, 159, 0),
+    RGBColor(0, 158, 115),
+    RGBColor(0, 114, 178),
+];
 
 pub(crate) fn draw(path: &Path, reports: &[Report], seed: u64) -> Result<(), Failure> {
     if let Some(folder) = path.parent() {

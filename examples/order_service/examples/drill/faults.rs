@@ -44,19 +44,19 @@ pub(crate) async fn strike(
             world.moved(group.instance, instance.start().await?);
             progress.say(&format!("instance {} is back", group.instance));
         }
-        Fault::FreezeRedis => {
-            let redis = world.redis.lock().await;
-            redis.freeze();
+        Fault::FreezeStore => {
+            let store = world.store.lock().await;
+            store.freeze();
             sleep(group.lasts).await;
-            redis.thaw();
-            progress.say("Redis goes on");
+            store.thaw();
+            progress.say("the store goes on");
         }
-        Fault::RestartRedis => {
-            let redis = world.redis.lock().await;
-            redis.kill();
+        Fault::RestartStore => {
+            let store = world.store.lock().await;
+            store.kill();
             sleep(group.lasts).await;
-            redis.restart().await;
-            progress.say("Redis is back, empty");
+            store.restart().await;
+            progress.say("the store is back");
         }
     }
     Ok(())

@@ -1,8 +1,9 @@
-//! An incident on demand. Customers pay again and again, on two devices, while instances of the service and their Redis are frozen and
+//! An incident on demand. Customers pay again and again, on two devices, while instances of the service and the store of their locks are frozen and
 //! killed. How often was each order charged, with each kind of protection?
 //!
 //! `cargo run -p order-service --example drill`, from the root; `-- --help` tells what can be set. Progress is on stderr, the table at the end on stdout,
-//! and its picture in `drill.svg`. It fails unless full protection charges each order once, and unless the faults do harm without it.
+//! and its picture in `drill.svg`. It fails unless `recover` charges each order once on a store that keeps its data, and unless the faults
+//! do harm without it.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is a program for a terminal")]
 #![cfg_attr(
@@ -16,6 +17,7 @@ mod modes;
 mod plan;
 mod run;
 mod world;
+mod store;
 mod process;
 mod customers;
 mod faults;
@@ -33,6 +35,7 @@ use order_service::Failure;
 
 use crate::progress::Progress;
 use crate::settings::Settings;
+use crate::store::StoreKind;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
@@ -62,7 +65,8 @@ fn drill(settings: &Settings) -> Result<ExitCode, Failure> {
 }
 
 async fn all_modes(settings: &Settings) -> Result<ExitCode, Failure> {
-    if std::process::Command::new("redis-server").arg("--version").output().is_err() {
+    let needs_redis = settings.store != StoreKind::Postgres;
+    if needs_redis && std::process::Command::new("redis-server").arg("--version").output().is_err() {
         return Err("there is no redis-server here; `cargo xtask needs` installs it on Debian".into());
     }
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
@@ -77,14 +81,15 @@ async fn all_modes(settings: &Settings) -> Result<ExitCode, Failure> {
 
     let mut reports = Vec::new();
     for mode in modes {
-        match run::run(*mode, &plan, folder.path(), &progress).await {
+        match run::run(mode, settings.store, &plan, folder.path(), &progress).await {
             Ok(report) => reports.push(report),
             Err(error) => return Err(format!("{error}; logs: {}", folder.keep().display()).into()),
         }
     }
     progress.done();
     print!("{}", table::of(&reports));
-    println!("seed {seed}, {} orders, ttl {:?}, {:.0} s in all", plan.orders(), world::TTL, progress.seconds());
+    let (store, orders) = (settings.store, plan.orders());
+    println!("{store:?}, seed {seed}, {orders} orders, ttl {:?}, {:.0} s in all", world::TTL, progress.seconds());
     chart::draw(&settings.chart, &reports, seed)?;
     println!("picture: {}", settings.chart.display());
 

@@ -1,5 +1,7 @@
 //! The kinds of protection that are compared.
 
+use crate::store::StoreKind;
+
 /// One value of the service's flag `--protection`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mode {
@@ -22,10 +24,19 @@ pub(crate) const MODES: &[Mode] = &[
     Mode { name: "device-key", claim: None },
     Mode { name: "lock", claim: Some(Claim::Harm) },
     Mode { name: "idempotent", claim: Some(Claim::Harm) },
+    Mode { name: "recover", claim: Some(Claim::Once) },
     Mode { name: "all", claim: Some(Claim::Once) },
 ];
 
 impl Mode {
+    /// Returns the mode as it runs on `store`. distlock doesn't promise one charge on a store that loses its marks.
+    pub(crate) fn on(self, store: StoreKind) -> Mode {
+        match (self.claim, store) {
+            (Some(Claim::Once), StoreKind::VolatileRedis) => Mode { claim: None, ..self },
+            _ => self,
+        }
+    }
+
     pub(crate) fn parse(name: &str) -> Result<&'static Mode, String> {
         MODES.iter().find(|mode| mode.name == name).ok_or_else(|| {
             let names: Vec<_> = MODES.iter().map(|mode| mode.name).collect();

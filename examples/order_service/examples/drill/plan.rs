@@ -50,14 +50,14 @@ pub(crate) struct Tap {
 pub(crate) enum Fault {
     FreezeInstance,
     KillInstance,
-    FreezeRedis,
-    RestartRedis,
+    FreezeStore,
+    RestartStore,
 }
 
 impl Plan {
     pub(crate) fn of(seed: u64, quick: bool) -> Plan {
         let mut random = Rng::with_seed(seed);
-        let mut faults = [Fault::FreezeInstance, Fault::KillInstance, Fault::FreezeRedis, Fault::RestartRedis];
+        let mut faults = [Fault::FreezeInstance, Fault::KillInstance, Fault::FreezeStore, Fault::RestartStore];
         random.shuffle(&mut faults);
         // A frozen instance is not also killed: that would free it from the pause.
         let frozen = random.usize(..INSTANCES);
@@ -67,7 +67,7 @@ impl Plan {
             let instance = match fault {
                 Fault::FreezeInstance => frozen,
                 Fault::KillInstance => killed,
-                Fault::FreezeRedis | Fault::RestartRedis => random.usize(..INSTANCES),
+                Fault::FreezeStore | Fault::RestartStore => random.usize(..INSTANCES),
             };
             Group::of(&mut random, fault, instance, at, orders)
         });
@@ -90,8 +90,8 @@ impl Group {
         let lasts = match fault {
             Fault::FreezeInstance => TTL + milliseconds(random, 800, 1_400),
             Fault::KillInstance => milliseconds(random, 600, 1_200),
-            Fault::FreezeRedis => TTL + milliseconds(random, 300, 600),
-            Fault::RestartRedis => milliseconds(random, 50, 300),
+            Fault::FreezeStore => TTL + milliseconds(random, 300, 600),
+            Fault::RestartStore => milliseconds(random, 50, 300),
         };
         let orders = (0..orders).map(|at| Order::of(random, begins, instance, at)).collect();
         Group { begins, fault, strikes_after, lasts, instance, orders }
@@ -138,8 +138,8 @@ impl Fault {
         match self {
             Fault::FreezeInstance => format!("instance {instance} stands still"),
             Fault::KillInstance => format!("instance {instance} is killed, and away"),
-            Fault::FreezeRedis => "Redis stands still".to_owned(),
-            Fault::RestartRedis => "Redis is killed, forgets everything, and is away".to_owned(),
+            Fault::FreezeStore => "the store stands still".to_owned(),
+            Fault::RestartStore => "the store is killed, and away".to_owned(),
         }
     }
 }

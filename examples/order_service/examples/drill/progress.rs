@@ -30,7 +30,7 @@ impl Progress {
 
     pub(crate) fn begin(&self, mode: &'static str) {
         self.with(|state| (state.mode, state.number) = (mode, state.number + 1));
-        self.say("three instances, a provider and a Redis are being started");
+        self.say("three instances, a provider and a store are being started");
     }
 
     /// Tells of an event.

@@ -16,6 +16,7 @@ use crate::modes::Mode;
 use crate::plan::{Order, Plan};
 use crate::progress::Progress;
 use crate::report::{Bill, Report};
+use crate::store::StoreKind;
 use crate::world::World;
 
 #[derive(Deserialize)]
@@ -31,9 +32,15 @@ struct Stored {
 /// What came of one device: the order that it wanted paid, and how long it took to get the receipt.
 type Paid = (String, Option<Duration>);
 
-pub(crate) async fn run(mode: Mode, plan: &Plan, folder: &Path, progress: &Arc<Progress>) -> Result<Report, Failure> {
+pub(crate) async fn run(
+    mode: Mode,
+    store: StoreKind,
+    plan: &Plan,
+    folder: &Path,
+    progress: &Arc<Progress>,
+) -> Result<Report, Failure> {
     progress.begin(mode.name);
-    let world = Arc::new(World::start(mode, &folder.join(mode.name)).await?);
+    let world = Arc::new(World::start(mode, store, &folder.join(mode.name)).await?);
     let orders = create_orders(&world, plan).await?;
 
     let answers = Arc::<Mutex<Answers>>::default();

@@ -14,7 +14,7 @@ orders charged: how many orders the provider charged never, once, twice, and mor
 charges: of all orders together, and the most for one order.
 with receipt: orders for which a customer heard that they are paid.
 gave up: devices that have no receipt after 25 s.
-answers: how many taps got 409 (busy or not settled yet, come back later), 503 (the lock was lost, or Redis is away), other ones
+answers: how many taps got 409 (busy), 503 (the lock was lost, the order is in doubt, or the store is away), other ones
   (the provider refused, 502, or did not answer, 504), and none within 3 s.
 receipt after: from the first tap of a device to its receipt; half of the devices had it by p50, 99 of 100 by p99.
 ";
@@ -24,7 +24,8 @@ none: the service looks whether the order is paid, and charges.
 device-key: the same, once for each idempotency key that a device sends.
 lock: the same, for one call at a time.
 idempotent: distlock saves the receipt, and the service itself remembers nothing.
-all: `idempotent`, pending payments, and fencing tokens.
+recover: `idempotent` with `recover`. The attribute alone: the service never looks whether the order is paid.
+all: the same, and the service first looks whether the order is paid.
 ";
 
 pub(crate) fn of(reports: &[Report]) -> String {

@@ -1,11 +1,10 @@
-//! What is drilled: three instances, a database that they share, a provider, and a Redis, all of one mode.
+//! What is drilled: three instances, a database that they share, a provider, and a store for the locks, all of one mode.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use harness::server::Server;
 use order_service::Failure;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -14,6 +13,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use crate::customers::IMPATIENCE;
 use crate::modes::Mode;
 use crate::process::Process;
+use crate::store::{Store, StoreKind};
 
 pub(crate) const INSTANCES: usize = 3;
 /// Shorter than most charges take, so that a pause of a little more than a second ends a lease.
@@ -21,7 +21,7 @@ pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// The running processes, and how to reach them.
 pub(crate) struct World {
-    pub(crate) redis: AsyncMutex<Server>,
+    pub(crate) store: AsyncMutex<Store>,
     pub(crate) instances: Vec<AsyncMutex<Instance>>,
     addresses: Mutex<Vec<String>>,
     provider: String,
@@ -36,22 +36,22 @@ pub(crate) struct Charge {
 }
 
 impl World {
-    pub(crate) async fn start(mode: Mode, folder: &Path) -> Result<World, Failure> {
+    pub(crate) async fn start(mode: Mode, store: StoreKind, folder: &Path) -> Result<World, Failure> {
         std::fs::create_dir_all(folder)?;
-        let redis = Server::start().await;
+        let store = Store::start(store).await;
         let arguments = ["provider", "--delay", "400ms..1500ms", "--failure-rate", "0.1", "--lose-rate", "0.03"];
         let (process, provider) =
             Process::start(&arguments.map(str::to_owned), &folder.join("provider.log"), address).await?;
         let (mut instances, mut addresses) = (Vec::new(), Vec::new());
         for number in 0..INSTANCES {
-            let mut instance = Instance::of(number, mode, folder, &redis, &provider);
+            let mut instance = Instance::of(number, mode, folder, &store, &provider);
             addresses.push(instance.start().await?);
             instances.push(AsyncMutex::new(instance));
         }
-        let (redis, addresses) = (AsyncMutex::new(redis), Mutex::new(addresses));
+        let (store, addresses) = (AsyncMutex::new(store), Mutex::new(addresses));
         // No connection is used twice: one that is idle may lead to an instance that was killed.
         let client = reqwest::Client::builder().timeout(IMPATIENCE).pool_max_idle_per_host(0).no_proxy().build()?;
-        Ok(World { redis, instances, addresses, provider, client, _provider: process })
+        Ok(World { store, instances, addresses, provider, client, _provider: process })
     }
 
     /// The address of an instance, or of where it was when it was last up.
@@ -94,19 +94,18 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    fn of(number: usize, mode: Mode, folder: &Path, redis: &Server, provider: &str) -> Instance {
+    fn of(number: usize, mode: Mode, folder: &Path, store: &Store, provider: &str) -> Instance {
         let database = format!("sqlite:{}", folder.join("orders.db").display());
         let flags = [
             ("--listen", "127.0.0.1:0".to_owned()),
             ("--database", database),
-            ("--redis", redis.url()),
+            ("--locks", store.url()),
             ("--provider", provider.to_owned()),
             ("--protection", mode.name.to_owned()),
             ("--ttl", format!("{}ms", TTL.as_millis())),
             ("--wait", "1500ms".to_owned()),
             ("--provider-timeout", "2500ms".to_owned()),
-            // More than the longest pause, which may come between saving the payment as pending and the request, and the longest charge. The
-            // default would assume a slower network than there is here, and warns that this is less.
+            // More than the longest pause, which may come between the last check of the lease and the request, and the longest charge.
             ("--settle-after", "6s".to_owned()),
             ("--owner", format!("instance-{number}")),
         ];

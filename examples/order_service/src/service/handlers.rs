@@ -33,7 +33,6 @@ pub(super) struct OrderView {
     amount: i64,
     status: &'static str,
     charge: Option<String>,
-    fence: i64,
 }
 
 #[derive(Deserialize)]
@@ -75,7 +74,7 @@ pub(super) async fn add_order(State(app): Shared, Body(order): Body<NewOrder>) -
 pub(super) async fn order(State(app): Shared, Id(id): Id) -> Result<Json<OrderView>, Error> {
     let order = app.store.order(&id).await?;
     let status = if order.charge.is_some() { "paid" } else { "open" };
-    Ok(Json(OrderView { id, amount: order.amount, status, charge: order.charge, fence: order.fence }))
+    Ok(Json(OrderView { id, amount: order.amount, status, charge: order.charge }))
 }
 
 pub(super) async fn pay(

@@ -26,7 +26,7 @@ async fn an_order_that_is_paid_refuses_another_amount(kind: Kind) {
     assert_eq!(first.status, 200, "{first:?}");
 
     let other = customer.post(&format!("/orders/{order}/pay"), &json!({ "amount": 1_300 })).await;
-    assert_eq!((other.status, other.body["kind"].as_str()), (422, Some("different_request")), "{other:?}");
+    assert_eq!((other.status, other.body["kind"].as_str()), (422, Some("invalid")), "{other:?}");
     assert_eq!(world.charges(&order).await, 1);
     assert_eq!(customer.pay(&order).await.body, first.body, "a repeat doesn't get the first answer");
 }

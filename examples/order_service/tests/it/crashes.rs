@@ -1,5 +1,7 @@
 //! An instance is killed while the provider is being asked.
 
+use std::time::{Duration, Instant};
+
 use tokio::io::AsyncWriteExt as _;
 
 use crate::equal_payments::join_all;
@@ -12,8 +14,8 @@ const MORTAL: &str = "--ttl 1s --settle-after 16s";
 const SURVIVOR: &str = "--settle-after 16s";
 
 #[tokio::test]
-async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart_on_sqlite_and_memory() {
-    let world = World::new(Kind::Local, PROVIDER).await;
+async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart_on_sqlite_and_files() {
+    let world = World::new(Kind::Files, PROVIDER).await;
     let customer = world.serve(MORTAL).await;
     let order = killed_in_mid_payment(&world.provider, &customer).await;
     is_settled_with_one_charge(&world, &world.serve(SURVIVOR).await, &order).await;
@@ -78,8 +80,30 @@ async fn a_payment_that_never_reached_the_provider_is_charged_by_the_next() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let elsewhere = world.another_provider(PROVIDER).await;
     let (one, other) = tokio::join!(world.serve_with(&elsewhere.url, MORTAL), world.serve(SURVIVOR));
+    let begin = Instant::now();
     let order = killed_in_mid_payment(&elsewhere, &one).await;
-    is_settled_with_one_charge(&world, &other, &order).await;
+    let asked = async {
+        world.is_asked_for(&order).await;
+        begin.elapsed()
+    };
+    let (asked_after, ()) = tokio::join!(asked, is_settled_with_one_charge(&world, &other, &order));
+    assert!(asked_after >= Duration::from_secs(16), "an order that may be charged yet was charged again");
+}
+
+#[tokio::test]
+async fn the_reconciliation_ends_a_doubt_without_charging() {
+    let world = World::new(Kind::Servers, PROVIDER).await;
+    let elsewhere = world.another_provider(PROVIDER).await;
+    let (one, other) = tokio::join!(world.serve_with(&elsewhere.url, MORTAL), world.serve("--settle-after 1s"));
+    let order = killed_in_mid_payment(&elsewhere, &one).await;
+    let is_settled =
+        async || (other.post("/reconcile", &serde_json::Value::Null).await.body["settled"] == 1).then_some(());
+    eventually("the reconciliation settles it", is_settled).await;
+    assert_eq!(world.locks().await.doubts("order:").await.unwrap(), []);
+    assert_eq!(other.get(&format!("/orders/{order}")).await.body["status"], "open");
+    world.is_idle().await;
+    assert_eq!(world.charges(&order).await, 0);
+    assert_eq!((other.pay_at_last(&order).await.status, world.charges(&order).await), (200, 1));
 }
 
 /// Makes an order, and kills the instance while the provider is being asked to charge for it.
@@ -100,11 +124,10 @@ async fn killed_in_mid_payment(provider: &Process, customer: &Customer) -> Strin
 }
 
 async fn is_settled_with_one_charge(world: &World, customer: &Customer, order: &str) {
-    let early = customer.pay(order).await;
-    assert!(early.status != 200, "an order that may be charged yet was charged again: {early:?}");
     // Several at once, of which one finds out what became of the payment.
     let replies = join_all((0..8).map(|_| customer.pay_at_last(order))).await;
     world.is_idle().await;
     assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
     assert_eq!(world.charges(order).await, 1, "the customer was not charged exactly once");
+    assert_eq!(customer.get(&format!("/orders/{order}")).await.body["charge"], replies[0].body["charge"]);
 }

@@ -3,7 +3,7 @@
 use sqlx::Connection as _;
 
 use crate::equal_payments::join_all;
-use crate::harness::{Gate, Kind, Reply, World, eventually};
+use crate::harness::{Gate, Kind, Reply, World};
 
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
@@ -27,18 +27,13 @@ async fn a_database_that_goes_down_in_mid_payment_is_503() {
 #[tokio::test]
 async fn a_payment_that_was_stopped_keeps_nobody_from_the_order() {
     let world = World::new(Kind::Servers, PROVIDER).await;
-    let customer = world.serve("--ttl 1s --wait 1s --provider-timeout 100ms --settle-after 1h").await;
+    let customer = world.serve("--ttl 1s --wait 1s --provider-timeout 1s --settle-after 10s").await;
     let order = customer.order(1_200).await;
     let gate = Gate::close(&world.database()).await;
     assert_is_503(&customer.pay_until(&order, "lost").await, "lost");
     gate.open().await;
-    // The database may still save the payment as pending.
-    let again = eventually("a payment keeps to the short limits", async || {
-        let reply = customer.pay(&order).await;
-        (!matches!(reply.body["kind"].as_str(), Some("lock" | "lost" | "no_answer"))).then_some(reply)
-    })
-    .await;
-    assert!(again.status == 200 || again.body["kind"] == "unsettled", "{again:?}");
+    let again = customer.pay_at_last(&order).await;
+    assert_eq!((again.status, world.charges(&order).await), (200, 1), "{again:?}");
 }
 
 /// The first requests are stopped. Others get no connection to the database, and fail sooner.
@@ -53,8 +48,8 @@ async fn a_database_that_hangs_is_503_and_keeps_no_lock() {
 
     let path = format!("/orders/{order}");
     let reads = join_all((0..12).map(|_| reader.get(&path)));
-    let (payment, reads) = tokio::join!(customer.pay_until(&order, "lost"), reads);
-    assert_is_503(&payment, "lost");
+    let (payment, reads) = tokio::join!(customer.pay_until(&order, "timed_out"), reads);
+    assert_is_503(&payment, "timed_out");
     for reply in &reads {
         assert_is_503(reply, if reply.body["kind"] == "database" { "database" } else { "timed_out" });
     }

@@ -13,7 +13,6 @@ async fn a_redis_that_is_restarted_in_mid_payment_costs_no_second_charge() {
     let restart_and_tap = async {
         world.is_asked_for(&order).await;
         world.redis().restart().await;
-        // The server knows nothing of the lock: the others get it while the first is being charged.
         other.pay_at_last(&order).await
     };
     let (first, last) = tokio::join!(one.pay_at_last(&order), restart_and_tap);
@@ -21,6 +20,17 @@ async fn a_redis_that_is_restarted_in_mid_payment_costs_no_second_charge() {
     assert_eq!((first.status, last.status), (200, 200), "{first:?}, {last:?}");
     assert_eq!(first.body, last.body, "there are two receipts");
     assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
+}
+
+#[tokio::test]
+async fn a_paid_order_is_not_charged_again_after_its_receipt_has_left_the_store() {
+    let world = World::new(Kind::Servers, "--delay 10ms --failure-rate 0").await;
+    let customer = world.serve("").await;
+    let order = customer.order(1_200).await;
+    let first = customer.pay_at_last(&order).await;
+    world.redis().query::<()>(&redis::cmd("FLUSHALL")).await.unwrap();
+    assert_eq!((first.status, &first), (200, &customer.pay_at_last(&order).await));
+    assert_eq!(world.charges(&order).await, 1);
 }
 
 #[tokio::test]
@@ -36,10 +46,6 @@ async fn a_lock_that_is_lost_in_mid_payment_is_503_and_the_payment_is_settled() 
     let (reply, ()) = tokio::join!(customer.pay(&order), lose);
     assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lost")), "{reply:?}");
 
-    // Nobody is at it any more, so a repeat hears at once when it can be settled.
-    let early = customer.pay(&order).await;
-    assert_eq!((early.status, early.body["kind"].as_str()), (409, Some("unsettled")), "{early:?}");
-    assert!(early.retry_after.is_some_and(|seconds| (2..=20).contains(&seconds)), "{early:?}");
     let last = customer.pay_at_last(&order).await;
     world.is_idle().await;
     assert_eq!((last.status, world.charges(&order).await), (200, 1), "{last:?}");

@@ -5,7 +5,8 @@ use crate::harness::{Kind, World};
 #[tokio::test]
 async fn metrics_tell_of_requests_payments_and_locks() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
-    let customer = world.serve("").await;
+    // Otherwise the database would answer the second payment, and distlock would replay nothing.
+    let customer = world.serve("--protection recover").await;
     let order = customer.order(1_200).await;
     assert_eq!(customer.pay(&order).await.status, 200);
     assert_eq!(customer.pay(&order).await.status, 200);
@@ -15,8 +16,8 @@ async fn metrics_tell_of_requests_payments_and_locks() {
     for expected in [
         r#"http_requests_total{route="/orders/{id}/pay",method="POST",status="200"} 2"#,
         r#"payments_total{result="paid"} 2"#,
-        r#"distlock_acquires_total{function="order_service::pay::pay",kind="exclusive",result="acquired"} 1"#,
-        r#"distlock_acquires_total{function="order_service::pay::pay",kind="exclusive",result="replayed"} 1"#,
+        r#"distlock_acquires_total{function="order_service::pay::charge_once",kind="exclusive",result="acquired"} 1"#,
+        r#"distlock_acquires_total{function="order_service::pay::charge_once",kind="exclusive",result="replayed"} 1"#,
     ] {
         assert!(metrics.contains(expected), "there is no {expected} in\n{metrics}");
     }

@@ -1,7 +1,6 @@
 //! What each kind of protection stops. Without any, customers are charged twice.
 
 use distlock::FencingToken;
-use order_service::config::SENDING_MARGIN;
 use order_service::error::Error;
 use order_service::store::Store;
 use order_service::transfer::{Transfer, save_transfer, write_balance};
@@ -42,21 +41,21 @@ async fn an_idempotency_key_for_each_device_alone_lets_equal_payments_charge_onc
 }
 
 #[tokio::test]
-async fn the_fencing_token_stops_a_holder_that_is_late() {
+async fn the_successor_of_a_late_holder_finds_its_charge() {
     let ([late, later, repeated], charges) = two_who_both_believe_they_have_the_lock("").await;
-    assert_eq!((late.status, late.body["kind"].as_str()), (503, Some("late")), "{late:?}");
+    assert_eq!((late.status, late.body["kind"].as_str()), (503, Some("lost")), "{late:?}");
     assert_eq!((later.status, charges), (200, 1), "{later:?}");
     assert_eq!(repeated.body, later.body, "a repeat doesn't get the receipt of the last holder");
 }
 
-/// What the test above would see if the database accepted everything.
+/// What the test above would see without `recover`.
 #[tokio::test]
-async fn without_the_fencing_token_a_holder_that_is_late_charges_as_well() {
+async fn with_the_lock_alone_the_successor_of_a_late_holder_charges_again() {
     let (_, charges) = two_who_both_believe_they_have_the_lock("--protection lock").await;
     assert_eq!(charges, 2);
 }
 
-/// Stops one payment right before it is saved as pending, or as paid if it is never pending. Then Redis forgets its lock, another
+/// Stops one payment right before it is saved as paid. Then Redis forgets its lock, another
 /// payment gets as far, and both go on. In the end, somebody pays again. The ttl is so long that no renewal notices.
 async fn two_who_both_believe_they_have_the_lock(flags: &str) -> ([Reply; 3], usize) {
     let world = World::new(Kind::Servers, PROVIDER).await;
@@ -85,33 +84,13 @@ async fn two_who_both_believe_they_have_the_lock(flags: &str) -> ([Reply; 3], us
 }
 
 #[tokio::test]
-async fn a_payment_that_took_too_long_to_save_is_not_sent_and_not_pending() {
-    let world = World::new(Kind::Servers, PROVIDER).await;
-    let customer = world.serve("--settle-after 24h").await;
-    let order = customer.order(1_200).await;
-    let gate = Gate::close(&world.database()).await;
-    let open = async {
-        gate.is_waited_at_by(1).await;
-        // It is the time itself that matters here.
-        tokio::time::sleep(SENDING_MARGIN).await;
-        gate.open().await;
-    };
-    let (reply, ()) = tokio::join!(customer.pay(&order), open);
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("delayed")), "{reply:?}");
-    world.is_idle().await;
-    assert_eq!(world.charges(&order).await, 0, "the provider was asked all the same");
-    // If the payment were still pending, it would be a day.
-    assert_eq!(customer.pay_at_last(&order).await.status, 200);
-}
-
-#[tokio::test]
 async fn settling_payments_too_early_is_warned_of_at_the_start() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let settles_after = async |flags: &str| world.serve(flags).await.service.log();
     let warning = "payments are settled too early";
-    let early = settles_after("--provider-timeout 1s --settle-after 6999ms").await;
+    let early = settles_after("--provider-timeout 1s --settle-after 1999ms").await;
     assert!(early.contains(warning), "{early}");
-    let in_time = settles_after("--provider-timeout 1s --settle-after 7s").await;
+    let in_time = settles_after("--provider-timeout 1s --settle-after 2s").await;
     assert!(!in_time.contains(warning), "{in_time}");
 }
 
@@ -120,38 +99,6 @@ async fn locks_in_memory_are_warned_of_at_the_start() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let log = world.serve("").await.service.log();
     assert!(log.contains("exclude nobody in another process"), "{log}");
-}
-
-#[tokio::test]
-async fn the_store_refuses_every_step_of_a_holder_that_is_late_on_sqlite() {
-    the_store_refuses_every_step_of_a_holder_that_is_late(Kind::Local).await;
-}
-
-#[tokio::test]
-async fn the_store_refuses_every_step_of_a_holder_that_is_late_on_postgres() {
-    the_store_refuses_every_step_of_a_holder_that_is_late(Kind::Servers).await;
-}
-
-async fn the_store_refuses_every_step_of_a_holder_that_is_late(kind: Kind) {
-    let world = World::new(kind, PROVIDER).await;
-    let store = Store::open(&world.database()).await.unwrap();
-    let id = store.add_order(1_200).await.unwrap();
-    let [late, later] = [7, 8].map(|number| FencingToken::new(number).unwrap());
-    store.enter_order(&id, late).await.unwrap();
-    store.save_pending(&id, late).await.unwrap();
-    // The later holder sees what the late one has done, and from then on there is no more of it.
-    assert!(store.enter_order(&id, later).await.unwrap().pending_for.is_some());
-
-    let refused = [
-        store.enter_order(&id, late).await.map(drop),
-        store.save_pending(&id, late).await,
-        store.save_paid(&id, late, "charge").await,
-        store.delete_pending(&id, late).await,
-    ];
-    assert!(refused.iter().all(|step| matches!(step, Err(Error::Late))), "{refused:?}");
-    let order = store.order(&id).await.unwrap();
-    assert!(order.charge.is_none() && order.pending_for.is_some(), "a late holder has written: {order:?}");
-    store.save_paid(&id, later, "charge").await.unwrap();
 }
 
 #[tokio::test]

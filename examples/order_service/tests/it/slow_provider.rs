@@ -57,16 +57,18 @@ async fn a_customer_who_hangs_up_has_paid_nevertheless() {
 /// While it is uncertain whether the order is being charged, nobody charges it.
 #[tokio::test]
 async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
-    let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
-    let customer = world.serve("--provider-timeout 5s --settle-after 5m").await;
+    let world = World::new(Kind::Local, "--delay 1h --failure-rate 0").await;
+    let customer = world.serve("--provider-timeout 5s --wait 1s --settle-after 5m").await;
     let order = customer.order(1_200).await;
     customer.pay_until(&order, "no_answer").await;
 
-    let other = customer.pay_until(&order, "unsettled").await;
-    assert_eq!(other.status, 409, "{other:?}");
+    let other = customer.pay_until(&order, "in_doubt").await;
+    assert_eq!(other.status, 503, "{other:?}");
     let again = other.retry_after.expect("it is told when");
     assert!((200..=300).contains(&again), "not the time until it can be settled: {other:?}");
-    assert_eq!(world.charges(&order).await, 1);
+    assert_eq!(world.open_requests(&order).await, 1, "the provider was asked for a charge again");
+    let report = customer.post("/reconcile", &serde_json::Value::Null).await.body;
+    assert!(report["settled"] == 0 && report["unsettled"] == 1, "{report}");
 }
 
 /// Whoever stands before the provider does not know what it does.

@@ -1,4 +1,4 @@
-//! A gate in the database, where payments wait right before they are saved as pending.
+//! A gate in the database, where payments wait right before they are saved as paid.
 
 use sqlx::{AnyPool, any::AnyPoolOptions};
 
@@ -8,7 +8,7 @@ use super::eventually;
 const TRIGGER: &str = "
     CREATE FUNCTION wait_at_the_gate() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;
-    CREATE TRIGGER gate BEFORE UPDATE OF pending_since ON orders FOR EACH STATEMENT EXECUTE FUNCTION wait_at_the_gate();
+    CREATE TRIGGER gate BEFORE UPDATE OF charge ON orders FOR EACH STATEMENT EXECUTE FUNCTION wait_at_the_gate();
     SELECT pg_advisory_lock(1);";
 
 const WAITING: &str = "

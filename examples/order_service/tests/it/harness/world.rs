@@ -14,12 +14,16 @@ use super::{Customer, Process, SOON, eventually};
 pub(crate) enum Kind {
     /// A `SQLite` file, and locks in memory: one instance at a time.
     Local,
+    /// A `SQLite` file, and locks in a folder, which outlive an instance.
+    Files,
     /// Postgres and Redis.
     Servers,
 }
 
 pub(crate) struct World {
     pub(crate) provider: Process,
+    /// The URL of the store.
+    locks: String,
     redis: Option<Server>,
     postgres: Option<Database>,
     // The last to be dropped: the processes write into it.
@@ -30,11 +34,16 @@ impl World {
     pub(crate) async fn new(kind: Kind, provider: &str) -> World {
         let folder = tempfile::Builder::new().prefix("orders-").tempdir().unwrap();
         let (redis, postgres) = match kind {
-            Kind::Local => (None, None),
-            Kind::Servers => (Some(Server::start().await), Some(Database::create().await)),
+            Kind::Local | Kind::Files => (None, None),
+            Kind::Servers => (Some(durable_redis().await), Some(Database::create().await)),
         };
         let provider = Process::start(folder.path(), words("provider", provider)).await;
-        World { provider, redis, postgres, folder }
+        let locks = match &redis {
+            Some(redis) => redis.url(),
+            None if kind == Kind::Files => format!("file://{}", folder.path().join("locks").display()),
+            None => "memory://".to_owned(),
+        };
+        World { provider, locks, redis, postgres, folder }
     }
 
     /// Starts an instance of the service with further flags.
@@ -61,9 +70,7 @@ impl World {
             }
         }
         arguments.extend(["--database".to_owned(), self.database(), "--provider".to_owned(), provider.to_owned()]);
-        if let Some(redis) = &self.redis {
-            arguments.extend(["--redis".to_owned(), redis.url()]);
-        }
+        arguments.extend(["--locks".to_owned(), self.locks.clone()]);
         arguments
     }
 
@@ -101,10 +108,20 @@ impl World {
         is_asked_for(&self.provider, order).await;
     }
 
+    /// How many requests for an order the provider has neither charged nor refused yet.
+    pub(crate) async fn open_requests(&self, order: &str) -> usize {
+        under_way(&self.provider).await.get(order).copied().unwrap_or_default()
+    }
+
     /// Waits until the provider has nothing more to do: what it has charged then is all.
     pub(crate) async fn is_idle(&self) {
         eventually("the provider is idle", async || under_way(&self.provider).await.is_empty().then_some(())).await;
     }
+}
+
+/// Starts a Redis that keeps its data if it is killed. Only a crash of the machine would need `fsync`.
+async fn durable_redis() -> Server {
+    Server::options().directive("appendonly", "yes").directive("appendfsync", "no").start().await
 }
 
 /// Waits until a provider has been asked for a charge, and is at it.
