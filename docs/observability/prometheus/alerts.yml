@@ -36,6 +36,23 @@ groups:
           summary: "{{ $labels.function }} couldn't save a result"
           description: Retries get an error, or repeat the work. The log has the key and the cause.
 
+      # Only `refused` needs a person. `left` doesn't fire, because the counters can't tell whether a doubt is still open: a crash counts
+      # no `left`, and `resolve` and `forget` count nothing. To find the doubts that no call returns to, run `LockManager::doubts` in a job.
+      - alert: DistlockKeyInDoubt
+        expr: |
+          sum by (job, function) (
+              (increase(distlock_doubts_total{result="refused"}[10m]) > 0)
+            or
+              (distlock_doubts_total{result="refused"} unless distlock_doubts_total offset 10m)
+          ) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.function }} didn't run, because its key is in doubt"
+          description: >-
+            An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
+            `resolve` or `forget` the key. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+
       - alert: DistlockHeldTooLong
         expr: |
           sum by (job, function) (

@@ -212,6 +212,39 @@ tests:
               summary: pay couldn't save a result
               description: Retries get an error, or repeat the work. The log has the key and the cause.
 
+  - name: the first refusal of a key in doubt fires for ten minutes, and so does a later one
+    interval: 1m
+    input_series:
+      - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="refused"}
+        values: _x5 1x19 2x10
+    alert_rule_test:
+      - { eval_time: 20m, alertname: DistlockKeyInDoubt }
+      - eval_time: 5m
+        alertname: DistlockKeyInDoubt
+        exp_alerts: &in_doubt
+          - exp_labels: { severity: page, job: shop, function: pay }
+            exp_annotations:
+              summary: pay didn't run, because its key is in doubt
+              description: >-
+                An earlier call has ended without a result, so its work may be done. The log has the key. Find out what happened, and then
+                `resolve` or `forget` the key. See docs/guides/troubleshooting.md#a-key-is-in-doubt.
+      - { eval_time: 27m, alertname: DistlockKeyInDoubt, exp_alerts: *in_doubt }
+
+  - name: doubts that `recover` handles don't fire
+    interval: 1m
+    input_series:
+      - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="left"}
+        values: _x5 1+1x30
+      - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="settling"}
+        values: _x5 1+1x30
+      - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="recovered"}
+        values: _x5 1+1x30
+      - series: distlock_doubts_total{job="shop", function="pay", kind="exclusive", result="reran"}
+        values: _x5 1+1x30
+    alert_rule_test:
+      - { eval_time: 6m, alertname: DistlockKeyInDoubt }
+      - { eval_time: 20m, alertname: DistlockKeyInDoubt }
+
   - name: a job fails, and is overdue once no replica knows of a success
     interval: 1m
     input_series:
