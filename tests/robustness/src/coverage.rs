@@ -5,7 +5,7 @@ use std::fmt;
 
 use harness::holders::{Hold, Kind};
 
-use crate::client::calls::{Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, READERS_AND_WRITERS};
+use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, READERS_AND_WRITERS};
 use crate::history::{Event, What, leased};
 
 /// How often each thing happened that has to happen.
@@ -13,19 +13,22 @@ use crate::history::{Event, What, leased};
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
 /// Of a kind of lock: what is called for it. Where fewer of these calls get their locks than this, they need not come to everything.
-const KINDS: [(&[Call], usize); 4] =
-    [(&EXCLUSIVE, 200), (&READERS_AND_WRITERS, 100), (&PERMITTED, 100), (&PAYING, 100)];
+const KINDS: [(&[Call], usize); 5] =
+    [(&EXCLUSIVE, 200), (&READERS_AND_WRITERS, 100), (&PERMITTED, 100), (&PAYING, 100), (&CHARGING, 100)];
 /// What happens often enough for any run.
 const ALWAYS: [&str; 2] = ["counted under a lock alone", "dropped before a grant"];
 const ALWAYS_WHERE_SHARED: [&str; 2] = ["all permits given", "a reader beside a reader"];
 
 /// And what does not: with how many grants of which of [`KINDS`] it is to be expected.
-const RARE: [(&str, usize, usize); 5] = [
+const RARE: [(&str, usize, usize); 8] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
     ("a writer waits beside two readers", 1, 200),
     ("refused a permit at the limit", 2, 200),
     ("five receipts for one order", 3, 200),
+    ("refused in doubt", 4, 200),
+    ("an effect recovered", 4, 400),
+    ("run again after `settle`", 4, 600),
 ];
 
 /// What is known of the call that a worker is in.
@@ -33,6 +36,7 @@ struct Current<'a> {
     name: &'a str,
     key: &'a str,
     grants: usize,
+    has_asked: bool,
 }
 
 impl Coverage {
@@ -74,13 +78,23 @@ impl Coverage {
                     if name.starts_with("Write") && held(holds, &format!("rw:{key}"), Kind::Reader, event.at) >= 2 {
                         self.count("a writer waits beside two readers");
                     }
-                    current.insert(&event.who, Current { name, key, grants: 0 });
+                    current.insert(&event.who, Current { name, key, grants: 0, has_asked: false });
                 }
                 What::Grant { .. } => {
                     let Some(call) = current.get_mut(&*event.who) else { continue };
                     call.grants += 1;
+                    if call.has_asked {
+                        self.count("run again after `settle`");
+                    }
                     if call.grants == needed(call.name) {
                         self.count(&granted(call.name));
+                    }
+                }
+                What::Asked(is_found) => {
+                    let Some(call) = current.get_mut(&*event.who) else { continue };
+                    call.has_asked = true;
+                    if *is_found {
+                        self.count("an effect recovered");
                     }
                 }
                 What::Counted(_) => self.count("counted under a lock alone"),
@@ -104,6 +118,7 @@ impl Coverage {
         let permits = PERMITS as usize;
         match how {
             "lost HeldTooLong" => self.count("stopped after `max_hold`"),
+            "doubt" => self.count("refused in doubt"),
             "dropped" if call.grants == 0 => self.count("dropped before a grant"),
             "busy" if call.name.starts_with("Permit") => {
                 let given = held(holds, &format!("p:{}", call.key), Kind::Permits(permits), at);

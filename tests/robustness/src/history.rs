@@ -86,6 +86,19 @@ pub(crate) enum What {
         key: String,
         token: String,
     },
+    /// The body of an at-most-once call has had its effect. The call began at `since`, and the body at `marked`.
+    Effect {
+        key: String,
+        since: u64,
+        marked: u64,
+    },
+    /// The effect with that stamp was written only now. At `settled`, `settle` had passed after its lease.
+    Paused {
+        effect: u64,
+        settled: u64,
+    },
+    /// `recover` has looked for an effect: whether it has found one.
+    Asked(bool),
     /// A counter is read, to be set to one more without a token; and it was set to that.
     Count {
         counter: String,
@@ -150,6 +163,13 @@ fn what(text: &str) -> Option<What> {
         "settled" => What::Settled { token: rest.to_owned() },
         "slow" => What::SlowRelease { token: words.next()?.to_owned(), began: words.next()?.parse().ok()? },
         "got" => What::Got { key: words.next()?.to_owned(), token: words.next()?.to_owned() },
+        "effect" => What::Effect {
+            key: words.next()?.to_owned(),
+            since: words.next()?.parse().ok()?,
+            marked: words.next()?.parse().ok()?,
+        },
+        "paused" => What::Paused { effect: words.next()?.parse().ok()?, settled: words.next()?.parse().ok()? },
+        "asked" => What::Asked(rest == "1"),
         "count" => What::Count { counter: words.next()?.to_owned() },
         "counted" => What::Counted(rest.parse().ok()?),
         "fault" => What::Fault(rest.to_owned()),

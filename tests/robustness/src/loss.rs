@@ -80,8 +80,9 @@ impl Loss {
     }
 
     pub(crate) fn concerns(&self, key: &str) -> bool {
-        // There are too many orders to ask each server which ones it has.
-        self.keys.is_empty() || key.starts_with("order:") || self.keys.iter().any(|other| other == key)
+        // There are too many orders and charges to ask each server which ones it has.
+        let is_numerous = key.starts_with("order:") || key.starts_with("charge:");
+        self.keys.is_empty() || is_numerous || self.keys.iter().any(|other| other == key)
     }
 
     /// Until when a client goes on at most by a lock that was forgotten: for its lease, and not beyond the next renewal, unless

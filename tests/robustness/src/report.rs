@@ -1,6 +1,6 @@
 //! What was done, in a few lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::check::{Checked, Exempt};
@@ -117,6 +117,17 @@ impl fmt::Display for Report {
         write!(f, "\n  {} locks seen in the store, {} of them excused by a slow release", checked.seen, checked.slow)?;
         if !self.has_checked_releases() {
             write!(f, ": TOO FEW SEEN, OR MORE THAN 1 IN {LOCKS_PER_SLOW_RELEASE} EXCUSED")?;
+        }
+        let excused = &checked.effects.excused;
+        let repeats: usize = excused.values().map(BTreeSet::len).sum();
+        write!(
+            f,
+            "\n  {} keys with an effect of an at-most-once call, {repeats} repeats excused",
+            checked.effects.keys
+        )?;
+        for (excuse, keys) in excused {
+            let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+            write!(f, "\n    {} by {excuse}: {}", keys.len(), keys.join(" "))?;
         }
         let coverage = self.coverage();
         write!(f, "\n  {coverage}")?;

@@ -1,15 +1,20 @@
 //! A run: one topology after the other, from the start of its processes to what is left in the end.
 
+use std::collections::BTreeSet;
+use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use distlock::LockManager;
+use tokio::task::JoinSet;
 
 use crate::check::check;
 use crate::client::TTL;
 use crate::client::calls::KEYS;
+use crate::client::charging::{finish, has_recover};
 use crate::clients::Clients;
+use crate::history::{What, read};
 use crate::plan::Plan;
 use crate::report::{Report, Verdict};
 use crate::settings::{Settings, Topology};
@@ -24,6 +29,8 @@ const LARGEST_STEP: Duration = Duration::from_secs(5);
 const FORGET: Duration = Duration::from_secs(20);
 /// For how long the clients go on after the last fault. Where they share their links, faults excuse nearly every leftover lock before that.
 const FAULT_FREE: Duration = Duration::from_secs(3);
+/// How many charges are finished at once in the end.
+const FINISHERS: usize = 8;
 
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
@@ -73,6 +80,7 @@ fn tell(settings: &Settings, report: &Report) {
 
 async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
     let folder = tempfile::Builder::new().prefix("distlock-robustness-").tempdir().expect("a folder");
+    std::fs::create_dir(folder.path().join("effects")).expect("a folder");
     let world = World::start(topology, folder.path(), seed).await;
     let plan = Plan::of(seed, topology, settings.clients, time);
     let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
@@ -93,6 +101,8 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     let mut leftovers = stopped(clients).await;
     // With a fault planted, what is left says nothing new.
     leftovers.extend(not_free(&world).await);
+    leftovers.extend(unfinished(&world, folder.path()).await);
+    journal_effects(folder.path()).expect("the effects can be read");
     let left = world.leftovers(FORGET + TTL + SLACK).await;
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
@@ -144,6 +154,42 @@ async fn not_free(world: &World) -> Vec<String> {
     }
     locks.shutdown(SLACK).await;
     held
+}
+
+/// Finishes each charge with `recover` that a client has called, and returns why some can't be finished.
+async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
+    let events = read(&std::fs::read_to_string(folder.join("journal")).unwrap_or_default());
+    let number =
+        |what: What| if let What::Call(call) = what { call.strip_prefix("Charged ")?.parse().ok() } else { None };
+    let numbers: BTreeSet<u32> = events.into_iter().filter_map(|event| number(event.what)).collect();
+    let numbers: Vec<u32> = numbers.into_iter().filter(|number| has_recover(*number)).collect();
+    let locks = match LockManager::connect(world.login_url(&[])).await {
+        Ok(locks) => locks,
+        Err(why) => return vec![format!("nobody can connect any more: {why}")],
+    };
+    let mut failures = Vec::new();
+    for numbers in numbers.chunks(FINISHERS) {
+        let calls = numbers.iter().map(|&number| {
+            let (locks, folder) = (locks.clone(), folder.to_owned());
+            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + SLACK).await }
+        });
+        failures.extend(calls.collect::<JoinSet<_>>().join_all().await.into_iter().filter_map(Result::err));
+        // Each failure takes long.
+        if !failures.is_empty() {
+            break;
+        }
+    }
+    locks.shutdown(SLACK).await;
+    failures
+}
+
+/// Appends the effects of all keys to the journal.
+fn journal_effects(folder: &Path) -> std::io::Result<()> {
+    let mut journal = std::fs::OpenOptions::new().append(true).open(folder.join("journal"))?;
+    for file in std::fs::read_dir(folder.join("effects"))? {
+        journal.write_all(&std::fs::read(file?.path())?)?;
+    }
+    Ok(())
 }
 
 fn copy(from: &Path, to: &Path, world: &World) {

@@ -81,6 +81,8 @@ pub(crate) enum Plant {
     RenewalErrorIgnored,
     /// The result of a call is saved, whoever holds the lock by now.
     SaveWithoutCheck,
+    /// A read of the mark of an at-most-once call finds nothing.
+    MarkNotRead,
 }
 
 impl Plant {
@@ -90,6 +92,7 @@ impl Plant {
             Plant::ShortLease => "short-lease",
             Plant::RenewalErrorIgnored => "renewal-error-ignored",
             Plant::SaveWithoutCheck => "save-without-check",
+            Plant::MarkNotRead => "mark-not-read",
         }
     }
 }
@@ -102,6 +105,7 @@ impl Plant {
                 &[Promise::Exclusion, Promise::Counters, Promise::Leases]
             }
             Plant::SaveWithoutCheck => &[Promise::Results],
+            Plant::MarkNotRead => &[Promise::Effects],
         }
     }
 }

@@ -31,7 +31,9 @@ impl<'a> Scene<'a> {
         let holds: Vec<&Hold> = holds.collect();
         let is_part = |event: &&Event| match &event.what {
             What::Fault(_) | What::Lost(_) => true,
-            What::Late { key, .. } | What::Saved { key, .. } | What::Got { key, .. } => *key == violation.key,
+            What::Late { key, .. } | What::Saved { key, .. } | What::Got { key, .. } | What::Effect { key, .. } => {
+                *key == violation.key
+            }
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
             _ => false,
         };
@@ -77,6 +79,7 @@ fn line(event: &Event) -> Option<String> {
         What::SlowRelease { token, .. } => format!("client {} has ended a slow release of {token}", event.who),
         What::Settled { token } => format!("client {} has no result of {token} left to save", event.who),
         What::Saved { token, .. } => format!("client {} has saved the result of {token}", event.who),
+        What::Effect { .. } => format!("{} has its effect", event.who),
         What::Got { token, .. } => format!("{} gets the result of {token}", event.who),
         _ => return None,
     })

@@ -127,6 +127,8 @@ fn lines((name, millis, has): &Entry, time: i64, now: u64) -> Vec<String> {
         lines.push(format!("endless {name} ({millis} ms)"));
     }
     let Some(key) = name.strip_prefix("lock:{").and_then(|name| name.strip_suffix('}')) else { return lines };
+    // The key of a mark has a percent sign, which Redis names escape.
+    let key = &key.replace("%25", "%");
     let until = |millis: i64| now.saturating_add(nanos(Duration::from_millis(u64::try_from(millis + 1).unwrap_or(0))));
     let forever = |millis: i64| if millis < 0 { u64::MAX } else { until(millis) };
     let mut add = |value: &str, until: u64| {
@@ -172,6 +174,12 @@ mod tests {
     fn a_lock_with_a_foreign_value_is_journaled() {
         assert_eq!(told("lock:{x:1}", 100, &["t"]), ["stands x:1 t  106000000"]);
         assert_eq!(told("lock:{x:1}", 100, &["t/a b"]), ["stands x:1 t a_b 106000000"]);
+    }
+
+    #[test]
+    fn the_key_of_a_mark_is_unescaped() {
+        let lines = told("lock:{charge:1%25distlock.mark}", 100, &["t/client-7"]);
+        assert_eq!(lines, ["stands charge:1%distlock.mark t client-7 106000000"]);
     }
 
     #[test]

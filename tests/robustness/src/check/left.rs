@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::{Promise, Violation};
-use crate::client::calls::{Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
-use crate::client::{TTL, owner};
+use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
+use crate::client::{MARK, TTL, owner};
 use crate::history::{Event, What, nanos};
 use crate::loss::Failed;
 use crate::watch::{LIST_PAUSE, PAUSE};
@@ -50,8 +50,8 @@ impl Calls<'_> {
 pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
     let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
     let (mut violations, mut slow) = (BTreeMap::<&str, Violation>::new(), BTreeSet::new());
-    // Since when each value may have stood under its key.
-    let mut first = BTreeMap::<(&str, &str), u64>::new();
+    // Since when each value may have stood under its key, and when it was first seen.
+    let mut first = BTreeMap::<(&str, &str), (u64, u64)>::new();
     let (mut looked, mut new_since) = (0, 0);
     for event in events {
         let mut report = |id, key: &str, what| {
@@ -82,7 +82,7 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
                 );
             }
             What::Stands { key, token, owner, until } => {
-                let first = *first.entry((key, token)).or_insert(new_since);
+                let (first, seen) = *first.entry((key, token)).or_insert((new_since, event.at));
                 let Some(calls) = clients.get(owner) else {
                     report(
                         token,
@@ -91,8 +91,10 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
                     );
                     continue;
                 };
-                let is_needed = calls.heard + SILENT < looked || calls.needs(key, looked.saturating_sub(FREED));
-                let long = if *until > event.at + nanos(TTL) { STEP } else { FREED };
+                let is_needed = calls.heard + SILENT < looked
+                    || calls.needs(key, looked.saturating_sub(freed(key)))
+                    || key.ends_with(MARK) && is_changing_mark(events, token, &(seen..=looked));
+                let long = if *until > event.at + nanos(TTL) { STEP } else { freed(key) };
                 if is_needed || may_be_left(owner, key, looked.saturating_sub(long).min(first), event.at, failed) {
                     continue;
                 }
@@ -111,6 +113,20 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
         }
     }
     Left { violations: violations.into_values().collect(), seen: first.len(), slow: slow.len() }
+}
+
+/// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written, for at most the rest of its lease.
+/// The lock of the mark may hold that up, even if a fault of another client has left it behind.
+fn freed(key: &str) -> u64 {
+    if key.starts_with("charge:") && !key.ends_with(MARK) { FREED + nanos(TTL) } else { FREED }
+}
+
+/// Whether the lock of a mark may be needed for the `time` that it was seen. The watchdog may clear a mark long after its call, so
+/// the lock's own age counts. A change takes several requests, which a slow store or an overloaded machine stretches.
+fn is_changing_mark(events: &[Event], token: &str, time: &RangeInclusive<u64>) -> bool {
+    *time.end() <= time.start() + FREED
+        || is_released_slowly(events, token, &(0..=*time.end()))
+        || is_overloaded(events, time)
 }
 
 /// Whether something was in the way when this was to be given back. What was given back since a server saved its data is there again.
@@ -147,9 +163,10 @@ fn may_need(call: &str, key: &str) -> bool {
         "x" => is_any(&EXCLUSIVE),
         "rw" => is_any(&READERS_AND_WRITERS),
         "order" => is_any(&PAYING),
+        "charge" => is_any(&CHARGING),
         _ => is_any(&PERMITTED),
     };
-    is_kind && (number == of_key || function.starts_with("Both"))
+    is_kind && (number == of_key.trim_end_matches(MARK) || function.starts_with("Both"))
 }
 
 /// Of the client that a worker belongs to.
@@ -253,6 +270,24 @@ mod tests {
     #[test]
     fn a_slow_release_on_a_fast_server_excuses_nothing() {
         assert!(seen_late_with_looks(12, "460000000 7 slow t 60000000\n"));
+    }
+
+    #[test]
+    fn locks_of_charges_and_marks_are_freed_too() {
+        let is_left = |key: &str, looks: &[u64]| {
+            let look = |at| {
+                format!(
+                    "{at}000000 7.1 call Tried 3\n{at}000000 - looked {at}000000\n{at}000000 - stands {key} t client-7 0\n"
+                )
+            };
+            let looks: Vec<_> = looks.iter().map(look).collect();
+            is_wrong(&format!("10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}", looks.concat()))
+        };
+        assert!(!is_left("charge:1", &[1_100]) && is_left("charge:1", &[1_300]));
+        let mark = "charge:1%distlock.mark";
+        let looks: Vec<u64> = (2_000..2_400).step_by(10).collect();
+        assert!(!is_left(mark, &looks[..30]) && is_left(mark, &looks));
+        assert!(!is_left(mark, &[2_000, 2_200, 2_400]), "the watcher was slow, too");
     }
 
     #[test]

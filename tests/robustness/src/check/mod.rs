@@ -10,6 +10,7 @@
 //! - `ends`: nobody is told that its lock is lost before its lease ends, but where a server has forgotten it.
 //! - `results`: once the result of a call is saved, the function doesn't run again, and all callers get that result, until a server
 //!   has forgotten it.
+//! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark, or `settle` was too short.
 //! - no body does anything after the deadline of its lease.
 //!
 //! That all is free in the end, and nothing is left, is looked at in the end, by `run`.
@@ -22,9 +23,11 @@ mod leases;
 mod left;
 mod ends;
 mod results;
+mod effects;
 
 use harness::holders::{Hold, holds};
 
+use self::effects::Effects;
 use self::left::Left;
 use crate::history::{Event, What, leased, read};
 use crate::loss::Failed;
@@ -40,6 +43,7 @@ pub(crate) enum Promise {
     Left,
     Ends,
     Results,
+    Effects,
     Deadlines,
 }
 
@@ -74,6 +78,7 @@ pub(crate) struct Checked {
     pub(crate) lost: usize,
     /// For how many keys the result of a call was saved.
     pub(crate) saved: usize,
+    pub(crate) effects: Effects,
     pub(crate) violations: Vec<Violation>,
 }
 
@@ -113,6 +118,8 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     violations.extend(untrue);
     let (saved, not_once) = results::check(&holds, &events, &leased, &failed);
     violations.extend(not_once);
+    let (effects, repeated) = effects::check(&events, &failed);
+    violations.extend(repeated);
     violations.extend(events.iter().filter_map(after_deadline));
     violations.sort_by_key(|violation| violation.at);
     let exempt = Exempt { time: failed.share_of_time(&events), pairs: (fences.exempt, fences.pairs) };
@@ -128,6 +135,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
         slow,
         lost,
         saved,
+        effects,
         violations,
     }
 }

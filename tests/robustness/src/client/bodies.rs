@@ -20,8 +20,8 @@ pub(super) struct Worker {
     pub(super) locks: LockManager,
     pub(super) store: MultiplexedConnection,
     pub(super) journal: Arc<Journal>,
-    /// The log of holders.
-    pub(super) holders: PathBuf,
+    /// It has the log of holders, and the effects.
+    pub(super) folder: PathBuf,
     /// What no call may do, and some did.
     pub(super) complaints: Arc<Mutex<Vec<String>>>,
 }
@@ -50,7 +50,7 @@ impl Worker {
         if work.looks {
             lease.ensure_held()?;
         }
-        let log = Log::open(&self.holders);
+        let log = Log::open(self.folder.join("holders"));
         let token = format!("{}/{}", self.name, now());
         let begin = |key: &&str| log.start_as(kind, key, &format!("{token}/{key}"));
         let holders: Vec<Holder> = keys.iter().map(begin).collect();

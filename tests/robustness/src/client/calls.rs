@@ -9,6 +9,7 @@ use fastrand::Rng;
 use harness::holders::{NotingPolls, now};
 
 use super::bodies::{Work, Worker};
+use super::charging::charge;
 use super::exclusive::{
     barred, both_tried, both_waited, bounded, finished, guarded, nested, siblings, tried, unwatched, waited,
 };
@@ -30,6 +31,8 @@ const LONG_HELD: u32 = 3;
 const TIME_OF_ORDER: u64 = 100_000_000;
 /// How many orders back some of them look.
 const EARLIER: u32 = 100;
+/// How many charges back half of the calls look. They meet doubts from before and after `settle`.
+const EARLIER_CHARGES: u32 = 20;
 
 /// The order that all customers pay now.
 pub(crate) fn current_order() -> u32 {
@@ -60,6 +63,7 @@ pub(crate) enum Call {
     PermitTried,
     PermitNested,
     Paid,
+    Charged,
 }
 
 /// What a body that takes its time is called by.
@@ -95,6 +99,8 @@ pub(crate) const READERS_AND_WRITERS: [Call; 9] = [
 pub(crate) const PERMITTED: [Call; 4] = [Call::PermitWaited, Call::PermitWaited, Call::PermitTried, Call::PermitNested];
 /// The idempotent ones. Each order has a key of its own.
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
+/// The at-most-once ones. Their keys have the numbers of orders.
+pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
 
 impl Call {
     fn is_shared(self) -> bool {
@@ -114,7 +120,8 @@ fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
         0 => &PATIENT,
         3 if !only_exclusive => &READERS_AND_WRITERS,
         4 if !only_exclusive => &PERMITTED,
-        5.. => &PAYING,
+        5 | 6 => &PAYING,
+        7.. => &CHARGING,
         _ => &EXCLUSIVE,
     }
 }
@@ -144,7 +151,7 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     let keys = keys(random, call, takes_its_time, worker.likes);
     let work = Work { steps: steps(random, call, takes_its_time), writes: random.bool(), looks: false };
     worker.journal.note(&worker.name, &format!("call {call:?} {}", keys[0]));
-    let future = NotingPolls::of(make(worker, call, keys, work, random.bool()));
+    let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
     // Some callers have no patience: what they drop must leave nothing behind.
     let outcome = if random.u8(..10) == 0 {
         tokio::time::timeout(Duration::from_millis(random.u64(1..300)), future).await.ok()
@@ -170,6 +177,10 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
 fn keys(random: &mut Rng, call: Call, takes_its_time: bool, likes: u32) -> [u32; 2] {
     if PAYING.contains(&call) {
         let back = if random.u8(..8) == 0 { random.u32(..EARLIER) } else { 0 };
+        return [current_order().saturating_sub(back), 0];
+    }
+    if CHARGING.contains(&call) {
+        let back = if random.bool() { random.u32(..EARLIER_CHARGES) } else { 0 };
         return [current_order().saturating_sub(back), 0];
     }
     if call.is_shared() {
@@ -199,7 +210,9 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
             }
         }
         Call::Paid if is_long && random.bool() => random.u32(50..200),
-        Call::Paid => random.u32(1..8),
+        // Long enough for renewals, which write the mark again.
+        Call::Charged if is_long && random.bool() => random.u32(50..300),
+        Call::Paid | Call::Charged => random.u32(1..8),
         // All bodies together are to last about as long as one; and two locks are held for a short time.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
@@ -219,7 +232,7 @@ async fn make(
     call: Call,
     [key, other]: [u32; 2],
     work: Work,
-    releases: bool,
+    mut random: Rng,
 ) -> Result<(), LockError> {
     match call {
         Call::Tried => tried(worker, key, work).await,
@@ -232,7 +245,7 @@ async fn make(
         Call::Unwatched => unwatched(worker, key, work).await,
         Call::BothWaited => both_waited(worker, key, other, work).await,
         Call::BothTried => both_tried(worker, key, other, work).await,
-        Call::Guarded => guarded(worker, key, work, releases).await,
+        Call::Guarded => guarded(worker, key, work, random.bool()).await,
         Call::ReadWaited => read_waited(worker, key, work).await,
         Call::ReadTried => read_tried(worker, key, work).await,
         Call::BothRead => both_read(worker, key, other, work).await,
@@ -243,6 +256,7 @@ async fn make(
         Call::PermitTried => permit_tried(worker, key, work).await,
         Call::PermitNested => permit_nested(worker, key, work).await,
         Call::Paid => receive(worker, key, paying::pay(worker, key, work).await),
+        Call::Charged => charge(worker, key, work, &mut random).await,
     }
 }
 
@@ -260,6 +274,7 @@ fn word(error: &LockError) -> String {
     match error {
         LockError::Busy { .. } => "busy".to_owned(),
         LockError::Lost { reason, .. } => format!("lost {reason:?}"),
+        LockError::InDoubt { .. } => "doubt".to_owned(),
         LockError::Store { .. } => "store".to_owned(),
         other => format!("error {other}"),
     }

@@ -4,6 +4,7 @@ pub(crate) mod calls;
 mod exclusive;
 mod shared;
 mod paying;
+pub(crate) mod charging;
 mod bodies;
 mod leaks;
 mod store;
@@ -30,8 +31,11 @@ pub(crate) const TTL: Duration = Duration::from_millis(800);
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// How many more pay orders, where results can be saved.
-const CUSTOMERS: usize = 2;
+/// How many more there are where results can be saved. Two make idempotent calls, and one makes at-most-once calls.
+const CUSTOMERS: usize = 3;
+
+/// What follows a key in the key of its mark.
+pub(crate) const MARK: &str = "%distlock.mark";
 
 /// What a client is told when it is started.
 #[derive(Clone, Debug)]
@@ -126,7 +130,7 @@ async fn call_all(orders: Orders) -> Vec<String> {
                 locks: locks.clone(),
                 store: store.clone(),
                 journal: journal.clone(),
-                holders: orders.folder.join("holders"),
+                folder: orders.folder.clone(),
                 complaints: Arc::clone(&complaints),
             };
             let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));

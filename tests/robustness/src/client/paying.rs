@@ -9,7 +9,7 @@ use super::TTL;
 use super::bodies::{Work, Worker};
 
 /// Longer than any run. Nothing on the servers has a longer expiry.
-const KEEP: Duration = Duration::from_secs(60 * 60);
+pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
 /// Pays an order. A saved result belongs to one function. So all customers of an order wait for it, or all of them try again and again.
 pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use distlock::FencingToken;
 use distlock::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
-    Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Save,
+    Shard, Store, StoreError, Unsupported,
 };
 use harness::holders::now;
 use harness::{inspect, postgres};
 use redis::{Cmd, Value, cmd};
 
+use super::MARK;
 use crate::history::nanos;
 use crate::journal::Journal;
 use crate::settings::Plant;
@@ -51,7 +52,7 @@ impl Planted {
 
     /// Saves results, whoever holds the locks by now.
     async fn save(&self, locks: &[Lock<'_>]) {
-        for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
+        for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, result_of(lock)?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
             let sql = format!(
                 "INSERT INTO distlock_results VALUES ('{key}', '{result}', now() + interval '{seconds} s')
@@ -115,10 +116,15 @@ impl ClientStore {
     }
 
     fn note(&self, lock: &Lock<'_>, is_held: bool) {
-        if is_held && lock.save.is_some() {
+        if is_held && result_of(lock).is_some() {
             self.journal.note(&self.client, &format!("saved {} {}", lock.key, lock.token));
         }
     }
+}
+
+/// Returns the result of a call that a request saves. A mark is saved in the same way, but changes.
+fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
+    lock.save.filter(|_| !lock.key.ends_with(MARK))
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
@@ -212,6 +218,9 @@ impl Store for ClientStore {
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        if self.has(Plant::MarkNotRead).is_some() && lock.key.ends_with(MARK) {
+            return Box::pin(async { Ok(None) });
+        }
         self.store.result(lock)
     }
 
@@ -247,7 +256,6 @@ impl Store for ClientStore {
 #[cfg(test)]
 mod tests {
     use distlock::MemoryStore;
-    use distlock::store::Save;
     use distlock::test_util::TestStore;
 
     use super::*;

@@ -1,0 +1,156 @@
+//! At-most-once calls: customers whose card is charged at a provider. Charges with an even number have `recover`.
+//!
+//! The provider is a folder that no fault touches, with a journal for each key. An effect is one line there, so a kill can't split it.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use distlock::{Lease, LockError, LockManager, distributed_lock};
+use fastrand::Rng;
+use harness::holders::{Kind, now};
+
+use super::TTL;
+use super::bodies::{Work, Worker};
+use super::paying::KEEP;
+use crate::history::{What, nanos, read};
+use crate::journal::Journal;
+
+const SETTLE: Duration = Duration::from_millis(400);
+/// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle` repeats the effect.
+pub(crate) const LAG: Duration = Duration::from_millis(300);
+
+pub(crate) fn has_recover(number: u32) -> bool {
+    number.is_multiple_of(2)
+}
+
+/// Makes one call, whose body may fail in any way. The errors of the body are no errors of the lock.
+pub(super) async fn charge(worker: &Worker, number: u32, work: Work, random: &mut Rng) -> Result<(), LockError> {
+    let (has_effect, error) = match random.u8(..8) {
+        0 => (false, Some(ChargeError::TimedOut)),
+        1 | 2 => (true, Some(ChargeError::TimedOut)),
+        3 | 4 => (false, Some(ChargeError::Declined)),
+        _ => (true, None),
+    };
+    let customer = Customer::new(&worker.name, &worker.locks, &worker.folder, number);
+    let plan = Plan { work: Some((worker, work)), is_early: random.bool(), has_effect, error };
+    let charged = if has_recover(number) { recovered(&customer, plan).await } else { once(&customer, plan).await };
+    let Err(ChargeError::Lock(error)) = charged else { return Ok(()) };
+    if matches!(error, LockError::DifferentRequest { .. } | LockError::UnreadableResult { .. }) {
+        worker.complain(&format!("seen a mark or a result that could not be used: {error}"));
+    }
+    Err(error)
+}
+
+/// Calls a charge with `recover` until it succeeds. Returns the last error if that takes longer than `patience`.
+pub(crate) async fn finish(locks: &LockManager, folder: &Path, number: u32, patience: Duration) -> Result<(), String> {
+    let (customer, begin) = (Customer::new("-", locks, folder, number), Instant::now());
+    loop {
+        let plan = Plan { work: None, is_early: true, has_effect: true, error: None };
+        let Err(error) = recovered(&Customer { since: now(), ..customer.clone() }, plan).await else { return Ok(()) };
+        if begin.elapsed() > patience {
+            let why = if let ChargeError::Lock(error) = error { error.to_string() } else { format!("{error:?}") };
+            return Err(format!("`{}` can't finish: {why}", customer.key));
+        }
+        // Between two calls.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[distributed_lock(
+    key = "<customer.key>", ttl = TTL, wait = "2s", idempotent = KEEP, at_most_once, lease = lease,
+    manager = customer.locks.clone()
+)]
+async fn once(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {
+    customer.run(plan, &lease).await
+}
+
+#[distributed_lock(
+    key = "<customer.key>", ttl = TTL, wait = "2s", idempotent = KEEP, recover = customer.find(), settle = SETTLE,
+    definite = ChargeError::Declined, lease = lease, manager = customer.locks.clone()
+)]
+async fn recovered(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {
+    customer.run(plan, &lease).await
+}
+
+#[derive(Debug)]
+enum ChargeError {
+    Lock(LockError),
+    TimedOut,
+    Declined,
+}
+
+impl From<LockError> for ChargeError {
+    fn from(error: LockError) -> ChargeError {
+        ChargeError::Lock(error)
+    }
+}
+
+/// What the body of a call does.
+struct Plan<'a> {
+    work: Option<(&'a Worker, Work)>,
+    /// Whether the effect comes before the work, where faults and impatient callers can stop the body after it.
+    is_early: bool,
+    has_effect: bool,
+    error: Option<ChargeError>,
+}
+
+/// One call for a key.
+#[derive(Clone)]
+struct Customer<'a> {
+    name: &'a str,
+    locks: &'a LockManager,
+    folder: &'a Path,
+    key: String,
+    /// When the call began.
+    since: u64,
+}
+
+impl<'a> Customer<'a> {
+    fn new(name: &'a str, locks: &'a LockManager, folder: &'a Path, number: u32) -> Customer<'a> {
+        Customer { name, locks, folder, key: format!("charge:{number}"), since: now() }
+    }
+
+    /// Returns the receipt, which names the call that had the effect.
+    async fn run(&self, plan: Plan<'_>, lease: &Lease) -> Result<String, ChargeError> {
+        let marked = now();
+        if plan.has_effect && plan.is_early {
+            self.take_effect(lease, marked)?;
+        }
+        if let Some((worker, work)) = plan.work {
+            worker.work(Kind::Exclusive, &[&self.key], lease, Work { writes: false, ..work }).await?;
+        }
+        if plan.has_effect && !plan.is_early {
+            self.take_effect(lease, marked)?;
+        }
+        plan.error.map_or(Ok(self.name.to_owned()), Err)
+    }
+
+    fn take_effect(&self, lease: &Lease, marked: u64) -> Result<(), LockError> {
+        let provider = Journal::open(&self.effects());
+        // The clock is read first, so the stamp lies within the lease.
+        let (at, remaining) = (now(), lease.remaining());
+        lease.ensure_held()?;
+        provider.note_at(at, self.name, &format!("effect {} {} {marked}", self.key, self.since));
+        let settled = at + nanos(remaining + SETTLE);
+        if now() > settled {
+            provider.note(self.name, &format!("paused {at} {settled}"));
+        }
+        Ok(())
+    }
+
+    async fn find(&self) -> Result<Option<String>, ChargeError> {
+        let asked = now();
+        let text = std::fs::read_to_string(self.effects()).unwrap_or_default();
+        // Another process may be writing the last line.
+        let mut events = read(text.rsplit_once('\n').map_or("", |(lines, _)| lines)).into_iter();
+        let found = events.find(|event| matches!(event.what, What::Effect { .. }) && event.at + nanos(LAG) <= asked);
+        Journal::open(&self.folder.join("journal")).note(self.name, &format!("asked {}", u8::from(found.is_some())));
+        // The answer is on its way.
+        tokio::time::sleep(Duration::from_millis(3)).await;
+        Ok(found.map(|effect| effect.who))
+    }
+
+    fn effects(&self) -> PathBuf {
+        self.folder.join("effects").join(&self.key)
+    }
+}
