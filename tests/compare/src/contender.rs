@@ -2,6 +2,7 @@
 
 use crate::party::serve;
 use crate::peers::async_redis_lock::AsyncRedisLock;
+use crate::peers::at_most_once_by_hand::{AtMostOnceByHand, Begin};
 use crate::peers::by_hand::ByHand;
 use crate::peers::distkit::Distkit;
 use crate::peers::distlock::MODES;
@@ -12,7 +13,7 @@ use crate::peers::postgres_by_hand::PostgresByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
 use crate::workloads::Workload::{
-    self, Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
+    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
 };
 
 pub(crate) struct Contender {
@@ -43,6 +44,12 @@ pub(crate) struct Script {
 const BY_HAND: &[Contender] = &[
     Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| serve(ByHand::connect(&urls[0], true))),
     Contender::new("hand-written, idempotent", &[Idempotent], |urls| serve(IdempotentByHand::connect(&urls[0]))),
+    Contender::new("hand-written, in steps", &[AtMostOnce], |urls| {
+        serve(AtMostOnceByHand::connect(&urls[0], Begin::InSteps));
+    }),
+    Contender::new("hand-written, by script", &[AtMostOnce], |urls| {
+        serve(AtMostOnceByHand::connect(&urls[0], Begin::ByScript));
+    }),
     Contender::new(
         "hand-written",
         &[Shared, Apart, Network, Tls, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld],

@@ -7,8 +7,8 @@ pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
   --quick            a first look, in about two minutes; a full run takes about thirty
-  --only <workload>  only this one; may be repeated: shared, idempotent, tls, apart, network, contended, held, redlock,
-                     frozen, postgres, postgresheld, stores;
+  --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, tls, apart, network, contended,
+                     held, redlock, frozen, postgres, postgresheld, stores;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
                      for recipes.md: recipes, etcdheld; for operations.md: lists, leaders;
                      for records.md: records, hot, growth; for builds.md: builds

@@ -11,7 +11,8 @@ use crate::contender::Contender;
 use crate::party::serve;
 use crate::resilience::Store;
 use crate::workloads::Workload::{
-    Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
+    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
+    Tls,
 };
 
 /// One more mode is one more entry here and one more function below.
@@ -41,6 +42,7 @@ pub(crate) const MODES: &[Contender] = &[
     Contender::new("distlock, a repeated `idempotent` call", &[Idempotent, Postgres], |urls| {
         serve(Distlock::connect(urls, calls(|task, _| pay(task))));
     }),
+    Contender::new("distlock, `wait`, `idempotent`, `at_most_once`", &[AtMostOnce], |urls| run(urls, charge)),
     Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {
         let builder = LockManager::builder().redis_client(redis::Client::open(urls[0].as_str()).unwrap());
         serve(async { Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await });
@@ -73,6 +75,11 @@ async fn hurry(id: u64) -> Result<u64, LockError> {
 
 #[distributed_lock(key = "order:<id>", ttl = "3s", wait = "10s", idempotent = "24h")]
 async fn pay(id: u64) -> Result<u64, LockError> {
+    Ok(id)
+}
+
+#[distributed_lock(key = "order:<id>", ttl = "3s", wait = "10s", idempotent = "24h", at_most_once)]
+async fn charge(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Workload::{self, Apart, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls};
+use super::Workload::{self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Stores, Tls};
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::report::{Case, MEDIAN, MOST, Section};
@@ -16,6 +16,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let one = Setting { servers: 1, ..Setting::default() };
     let five = Setting { servers: 5, ..Setting::default() };
     let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
+        AtMostOnce => (one, &[1, 64], 21, 100),
         Apart => (Setting { apart: true, ..one }, &[1, 64], 21, 100),
         Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
         Network => (Setting { delay: Some(Duration::from_micros(500)), ..one }, &[1, 64], 11, 200),
@@ -54,6 +55,12 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "An idempotent call",
             "The same, but a result is saved. The hand-written code pipelines its `SET` with a `GET` of the result, and its script saves \
              that. distlock's record is longer. A repeated call only reads.",
+        ),
+        AtMostOnce => (
+            "An at-most-once call",
+            "The same, but Redis confirms a mark before the function starts. The hand-written code in steps sets the mark once it has the \
+             lock and has found no result, which makes three round trips. By script, it does all that at once, which makes two. Both delete \
+             the mark with the save. distlock's mark is longer, and is left to expire.",
         ),
         Tls => (
             "A free lock, over TLS",

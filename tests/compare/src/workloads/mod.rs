@@ -11,6 +11,7 @@ pub(crate) enum Workload {
     /// Free locks, with all on the same processors.
     Shared,
     Idempotent,
+    AtMostOnce,
     Tls,
     Apart,
     Network,
@@ -27,12 +28,26 @@ pub(crate) enum Workload {
 }
 
 use Workload::{
-    Apart, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores, Tls,
+    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Stores,
+    Tls,
 };
 
 impl Workload {
-    pub(crate) const ALL: &[Workload] =
-        &[Shared, Idempotent, Tls, Apart, Network, Contended, Held, Redlock, Frozen, Postgres, PostgresHeld, Stores];
+    pub(crate) const ALL: &[Workload] = &[
+        Shared,
+        Idempotent,
+        AtMostOnce,
+        Tls,
+        Apart,
+        Network,
+        Contended,
+        Held,
+        Redlock,
+        Frozen,
+        Postgres,
+        PostgresHeld,
+        Stores,
+    ];
 
     pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
@@ -40,7 +55,7 @@ impl Workload {
 
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Idempotent | Tls | Stores | Apart | Network | Redlock | Frozen | Postgres => {
+            Shared | Idempotent | AtMostOnce | Tls | Stores | Apart | Network | Redlock | Frozen | Postgres => {
                 free::run(self, quick)
             }
             Contended => contended::run(quick),
