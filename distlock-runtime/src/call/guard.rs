@@ -269,6 +269,7 @@ impl LockGuard {
     /// until the result is saved, and the watchdog takes over if the answer is overdue.
     async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
+        let lease_end = Time::now().saturating_add(remaining);
         let timeout = self.release_timeout(remaining);
         self.backup =
             self.call.engine.watchdog.park_result(&self.lease, self.acquisition(), timeout.min(remaining / 2));
@@ -291,7 +292,9 @@ impl LockGuard {
                 Err(NotReleased::Lost(reason))
             }
             // This process was paused, and others may have done the work meanwhile. If they haven't, the watchdog still saves the result.
-            Err(NotReleased::Failed(_)) if !self.is_result_safe() => Err(NotReleased::Lost(LostReason::Expired)),
+            Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
+                Err(NotReleased::Lost(LostReason::Expired))
+            }
             released => {
                 // The function has done its work, whenever its result is saved.
                 self.publish_result();

@@ -79,6 +79,7 @@ const FULL: &[Step<'_>] = &[
     ("faulty store: release", "distlock-robustness --plant release-without-check"),
     ("faulty store: lease", "distlock-robustness --plant short-lease"),
     ("faulty store: renewal", "distlock-robustness --plant renewal-error-ignored"),
+    ("faulty store: mark", "distlock-robustness --plant mark-not-read"),
     ("faulty store: result", "distlock-robustness --plant save-without-check --minutes 2"),
 ];
 
