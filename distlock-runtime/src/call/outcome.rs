@@ -70,6 +70,7 @@ pub struct Fallback<R, G> {
 /// How an idempotent call saves what its function returns, and reads it again.
 #[allow(missing_debug_implementations)]
 pub struct Saving<R> {
+    pub(super) is_failure: fn(&R) -> bool,
     pub(super) write: fn(&R, &Lease) -> Option<String>,
     pub(super) read: fn(&str, &Request) -> Result<R, LockError>,
     pub(super) result_type: ResultType,
@@ -126,7 +127,12 @@ impl<R, G> Fallback<R, G> {
 
     /// What an idempotent call saves of what its function has returned. Nothing of a failure, or if a transaction has saved it.
     pub(super) fn save(&self, returned: &R, lease: &Lease) -> Option<String> {
-        (self.saving.as_ref().filter(|_| !lease.is_saved_in_transaction())?.write)(returned, lease)
+        let saving = self.saving.as_ref()?;
+        if (saving.is_failure)(returned) {
+            // A transaction that was to save the result has probably been rolled back.
+            lease.set_saved_in_transaction(false);
+        }
+        if lease.is_saved_in_transaction() { None } else { (saving.write)(returned, lease) }
     }
 
     pub(crate) fn result_type(&self) -> Option<ResultType> {

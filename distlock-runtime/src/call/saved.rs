@@ -72,6 +72,7 @@ impl<T, E> Returned<Result<T, E>> {
         T: Savable,
     {
         Saving {
+            is_failure: Result::is_err,
             write: |returned, lease| returned.as_ref().ok().map(|value| write(value, lease)),
             read: |saved, request| read(saved, request).map(Ok),
             result_type: ResultType::of::<T>(),
@@ -86,6 +87,11 @@ impl<R> Plain<R> {
     where
         R: Savable,
     {
-        Saving { write: |returned, lease| Some(write(returned, lease)), read, result_type: ResultType::of::<R>() }
+        Saving {
+            is_failure: |_| false,
+            write: |returned, lease| Some(write(returned, lease)),
+            read,
+            result_type: ResultType::of::<R>(),
+        }
     }
 }

@@ -24,9 +24,8 @@ impl Lease {
         self.0.transaction.holds.load(Ordering::Relaxed)
     }
 
-    #[cfg(all(feature = "postgres", feature = "idempotent"))]
-    pub(crate) fn save_in_transaction(&self) {
-        self.0.transaction.saves.store(true, Ordering::Relaxed);
+    pub(crate) fn set_saved_in_transaction(&self, is_saved: bool) {
+        self.0.transaction.saves.store(is_saved, Ordering::Relaxed);
     }
 
     pub(crate) fn is_saved_in_transaction(&self) -> bool {

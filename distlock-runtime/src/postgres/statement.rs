@@ -131,7 +131,7 @@ pub fn save_parameter<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<
     };
     let result = saved_text(result, lease);
     // The release has nothing to save then.
-    lease.save_in_transaction();
+    lease.set_saved_in_transaction(true);
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     Ok(json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep }).to_string())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distlock::{LockError, LockManager, distributed_lock, postgres};
+use distlock::{Lease, LockError, LockEventKind, LockManager, distributed_lock, postgres};
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 use rstest::rstest;
@@ -44,6 +44,26 @@ async fn after_a_rollback_the_function_runs_again() {
     assert_eq!(pay(&locks, &mut client, 42, "first", "ROLLBACK").await.unwrap(), "first");
     assert_eq!(pay(&locks, &mut client, 42, "second", "COMMIT").await.unwrap(), "second");
     assert_eq!(database.query("SELECT receipt FROM receipts").await, [[Some("second".to_owned())]]);
+}
+
+#[tokio::test]
+async fn a_failure_after_the_save_is_reported_as_a_doubt() {
+    let (database, _, mut client) = shop().await;
+    let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
+    let builder = crate::fixture::builder(&database.url()).listener(move |event| {
+        if let LockEventKind::InDoubt { outcome, .. } = event.kind {
+            sender.send(outcome).unwrap();
+        }
+    });
+    let locks = builder.build().await.unwrap();
+    let rolls_back = async {
+        let transaction = client.transaction().await.unwrap();
+        postgres::save(&transaction, &Lease::current().unwrap(), &7).await?;
+        Err::<u32, _>(LockError::NotInstalled)
+    };
+    locks.lock("k").idempotent(Duration::from_secs(86_400)).at_most_once().run(rolls_back).await.unwrap_err();
+    assert_eq!(soon("the event", outcomes.recv()).await, Some("left"));
+    assert!(locks.doubt("k").await.unwrap().is_some());
 }
 
 /// The result comes after the caller has looked for it, and before the caller gets the lock.
