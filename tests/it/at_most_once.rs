@@ -6,6 +6,7 @@ mod stores;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use distlock::store::Lock;
 use distlock::test_util::{TestStore, follow_tokio_clock};
 use distlock::{LockError, LockEventKind, LockManager, distributed_lock, scheduled};
 use tokio::time::{Instant, sleep, timeout};
@@ -167,6 +168,43 @@ async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
     store.drop_replies(0);
     sleep(10 * SECOND).await;
     assert_eq!(call().await.unwrap(), 1);
+}
+
+async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayError {
+    let request = locks.lock("k").ttl(9 * SECOND).idempotent(DAY).at_most_once();
+    let declined = async {
+        work.await;
+        Err::<u32, _>(PayError::Declined)
+    };
+    request.definite(|error| matches!(error, PayError::Declined)).run(declined).await.unwrap_err()
+}
+
+/// The first renewal is due after about three seconds, and rewrites the mark.
+#[tokio::test(start_paused = true)]
+async fn a_definite_error_during_a_renewal_frees_the_key_at_once() {
+    let (store, locks, _) = start().await;
+    store.delay(SECOND / 10);
+    for tenths in 15..45 {
+        assert!(matches!(decline(&locks, sleep(tenths * SECOND / 10)).await, PayError::Declined));
+        assert!(!locks.store().status(Lock::new("k", "", SECOND)).await.unwrap().is_held(), "after {tenths} tenths");
+        sleep(61 * SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_waits_until_a_mark_is_cleared() {
+    let (store, locks, _) = start().await;
+    let outage = async {
+        sleep(SECOND).await;
+        store.fail(4);
+    };
+    tokio::join!(decline(&locks, outage), async {
+        sleep(SECOND / 2).await;
+        locks.shutdown(DAY).await
+    });
+    let next = LockManager::builder().store(store).build().await.unwrap();
+    assert_eq!(next.doubts("").await.unwrap(), []);
+    assert!(matches!(decline(&next, async {}).await, PayError::Declined));
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ tests![
     only_doubts_are_listed(Results),
     any_key_is_listed(Results),
     resolve_saves_a_result(Results),
+    forget_deletes_under_the_lock(Results),
     forget_spares_a_live_call(Results)
 ];
 
@@ -73,4 +74,16 @@ async fn forget_spares_a_live_call(cx: &Context) {
     live.finish().await.unwrap();
     assert!(cx.other.forget("k").await.unwrap());
     assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2, "the mark goes with the result");
+}
+
+/// Otherwise a late deletion could hit the result of the next call.
+async fn forget_deletes_under_the_lock(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    charge(cx.locks.lock("k"), returns(1)).await.unwrap();
+    spy.inject(Fault::HoldAnswersTo("forget"));
+    let forgetting = tokio::spawn(async move { locks.forget("k").await });
+    until("the deletion", async || spy.requests().contains(&"forget")).await;
+    assert!(cx.other.lock("k").acquire().await.unwrap_err().is_busy());
+    spy.heal();
+    assert!(forgetting.await.unwrap().unwrap());
 }

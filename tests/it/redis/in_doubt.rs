@@ -82,3 +82,21 @@ async fn a_late_request_does_not_shorten_the_next_lease() {
     link.delivered().await;
     assert!(server.pttl(&redis_key("k")).await > 10_000);
 }
+
+/// The reply to the save is late, so the watchdog saves again, and finds the lock released.
+#[tokio::test]
+async fn a_result_with_a_late_reply_is_returned() {
+    let (_server, link, manager) = proxied().await;
+    let pay = |key, trip| {
+        let link = &link;
+        manager.lock(key).ttl(10 * TIMEOUT).idempotent(LONG).run(async move {
+            if let Some(trip) = trip {
+                link.arm("{k}", 0, trip);
+            }
+            Ok::<u32, LockError>(7)
+        })
+    };
+    pay("loads the scripts", None).await.unwrap();
+    assert_eq!(pay("k", Some(Trip::LateReply(TIMEOUT * 3 / 2))).await.unwrap(), 7);
+    link.tripped(1).await;
+}
