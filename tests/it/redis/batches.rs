@@ -8,20 +8,18 @@ async fn pay(manager: &LockManager, key: &str, amount: usize) -> Result<usize, L
     manager.lock(key).idempotent(LONG).run(async { Ok(amount) }).await
 }
 
-async fn scripts(server: &Server) -> u64 {
-    server.calls().await.iter().filter(|(name, _)| name.starts_with("eval")).map(|(_, count)| count).sum()
-}
-
 /// Pays 100 new orders, and returns how many scripts that took.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
+    let scripts =
+        async || server.calls().await.iter().filter(|(name, _)| name.starts_with("eval")).map(|(_, n)| n).sum::<u64>();
     let pay_each = |factor: usize| {
         try_join_all(
             (0..100).map(move |id: usize| async move { pay(manager, &format!("{name}:{id}"), id * factor).await }),
         )
     };
-    let before = scripts(server).await;
+    let before = scripts().await;
     pay_each(1).await.unwrap();
-    let count = scripts(server).await - before;
+    let count = scripts().await - before;
     assert!(pay_each(2).await.unwrap().into_iter().eq(0..100), "each has its own result");
     count
 }
@@ -34,25 +32,6 @@ async fn calls_share_scripts_also_after_the_server_has_forgotten_them() {
     server.query::<()>(cmd("SCRIPT").arg("FLUSH")).await.unwrap();
     pay_all(&server, &manager, "second").await;
     assert!(pay_all(&server, &manager, "third").await < 50);
-}
-
-#[tokio::test]
-async fn marks_share_scripts_and_replace_no_mark() {
-    let server = Server::start().await;
-    let manager = connect(&server.url()).await;
-    let fail = |id: u32| {
-        let request = manager.lock(format!("order:{id}")).idempotent(100 * LONG).at_most_once();
-        request.run(async move { if id < 100 { Ok(()) } else { Err(LockError::NotInstalled) } })
-    };
-    try_join_all((0..100).map(fail)).await.unwrap();
-    assert!(scripts(&server).await < 75);
-    assert!(server.pttl(&(redis_key("order:50%25distlock.mark") + ":result")).await > 1_000_000);
-    for outcome in join_all((100..120).map(fail)).await {
-        assert!(matches!(outcome, Err(LockError::NotInstalled)), "{outcome:?}");
-    }
-    for outcome in join_all((100..120).map(fail)).await {
-        assert!(matches!(outcome, Err(LockError::InDoubt { .. })), "{outcome:?}");
-    }
 }
 
 #[tokio::test]

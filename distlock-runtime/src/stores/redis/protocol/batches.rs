@@ -7,9 +7,9 @@
 use std::sync::LazyLock;
 
 use super::command::BatchScript;
-use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, RENEW, SHARE, Source};
+use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, SHARE, Source};
 use super::value::Value;
-use crate::store::{Lock, is_mark};
+use crate::store::Lock;
 
 type Lazy = LazyLock<BatchScript>;
 
@@ -26,10 +26,6 @@ static RELEASING: Lazy = Lazy::new(|| BatchScript {
     has_key: is_lock_or_result,
     is_own: |place| place == 0 || place == 3,
     ..script(include_str!("scripts/batches/release.lua"), &RELEASE.source)
-});
-static MARKING: Lazy = Lazy::new(|| BatchScript {
-    is_own: |place| place == 0 || place == 2,
-    ..script(include_str!("scripts/batches/mark.lua"), &RENEW.source)
 });
 static RELEASING_SHARES: Lazy =
     Lazy::new(|| script(include_str!("scripts/batches/release_share.lua"), &RELEASE.source));
@@ -61,8 +57,6 @@ pub(crate) fn of(script: &'static Source, lock: &Lock<'_>, is_only: bool) -> Opt
     } else if is(&ACQUIRE.source) {
         // A caller that has asked before may have a reservation to use up.
         Some(&ACQUIRING).filter(|_| is_plain && lock.idempotent && !lock.asked_before)
-    } else if is(&RENEW.source) {
-        Some(&MARKING).filter(|_| is_mark(lock.key) && lock.save.is_some_and(|save| save.late))
     } else if is(&ACQUIRE_ALL) {
         // With a pause before the next try, the command also has the keys of reservations.
         Some(&ACQUIRING_ALL).filter(|_| is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()))

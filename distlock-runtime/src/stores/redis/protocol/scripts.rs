@@ -35,7 +35,7 @@ pub(crate) static WAIT: Script = Script {
         command.ttl_and_fence(lock, identity).arg(&identity.name).number(millis(SILENCE)).mode(lock.mode)
     },
 };
-pub(super) static RENEW: Script = Script {
+static RENEW: Script = Script {
     source: Source::new(include_str!("scripts/renew.lua")),
     helpers: &[],
     has_result: |lock| lock.save.is_some(),

@@ -11,14 +11,9 @@
 -- Returns  1 if the lock was extended, 2 if it was not, but the result is saved, 0 if the lock is not ours, -1 if it is revoked. A
 --          revoked holder that saves its result gets 1, and no more time
 
-local held = redis.call('GET', KEYS[1])
--- The first write of a mark ends here. This comes before all functions, because Redis makes these anew in each run.
-if not held and ARGV[5] == '1' and redis.call('SET', KEYS[2], ARGV[3], 'NX', 'PX', ARGV[4]) then
-  return 2
-end
-
 -- include value
 
+local held = redis.call('GET', KEYS[1])
 local state = state_of(held, ARGV[1])
 if state == 'revoked' and not KEYS[2] then
   return -1
@@ -30,4 +25,12 @@ if state then
   end
   return extended
 end
-return KEYS[2] and redis.call('GET', KEYS[2]) == ARGV[3] and 2 or 0
+if KEYS[2] then
+  local saved = redis.call('GET', KEYS[2])
+  if not held and not saved and ARGV[5] == '1' then
+    redis.call('SET', KEYS[2], ARGV[3], 'PX', ARGV[4])
+    return 2
+  end
+  return saved == ARGV[3] and 2 or 0
+end
+return 0
