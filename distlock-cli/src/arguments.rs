@@ -89,7 +89,12 @@ pub(crate) enum Command {
         result: Box<RawValue>,
     },
     /// Deletes a saved result or ends a doubt, so that the next call does the work again
-    Forget { key: String },
+    Forget {
+        key: String,
+        /// Only ends a doubt, and keeps a result that a call has saved meanwhile
+        #[arg(long)]
+        in_doubt: bool,
+    },
     /// Creates or repairs the tables in PostgreSQL or MySQL
     Migrate,
     /// Checks the store's settings, and says what to change

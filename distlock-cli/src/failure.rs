@@ -17,7 +17,7 @@ pub(crate) const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
 const NAMES: [(&str, &str); 12] = [
-    ("`resolve` or `forget` the key", "run `distlock resolve` or `distlock forget`"),
+    ("`resolve` or `forget` the key", "run `distlock resolve` or `distlock forget --in-doubt`"),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
     ("with `.schema()`", "with `?schema=` in the URL"),

@@ -54,7 +54,7 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
         Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
         Command::Revoke { key, wait } => locks::revoke(&store.connect().await?, &key, wait, output).await,
         Command::Resolve { key, result } => locks::resolve(&store.connect().await?, &key, &result, output).await,
-        Command::Forget { key } => locks::forget(&store.connect().await?, &key, output).await,
+        Command::Forget { key, in_doubt } => locks::forget(&store.connect().await?, &key, in_doubt, output).await,
         Command::Migrate => locks::migrate(&store.connect().await?, output).await,
         Command::Doctor => doctor::doctor(&store.builder()?.build_lazy()?, output).await,
         Command::Completions { shell } => {

@@ -149,6 +149,9 @@ impl Call<'_> {
         let status = status.map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
         self.signal.set(status.signal().or(self.signal.get()));
         let is_definite = self.run.definite.iter().any(|code| status.code() == Some(i32::from(*code)));
+        if self.run.at_most_once && !status.success() && !is_definite {
+            note("the command has failed, so its key is in doubt");
+        }
         if status.success() { Ok(Value::Null) } else { Err(Failure::silent(code_of(status)).definite_if(is_definite)) }
     }
 

@@ -56,8 +56,8 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
 }
 
 pub(super) fn doubt(doubt: &Doubt) -> String {
-    let advice =
-        "It is in doubt. If its work was done, run `distlock resolve` with the result. If not, run `distlock forget`.";
+    let advice = "It is in doubt. If its function has `recover`, the next call decides. Otherwise wait until the work can no longer take effect.\n\
+         If it was done, run `distlock resolve` with the result. If not, run `distlock forget --in-doubt`.";
     format!("\n{advice}\n\n{}", doubts(std::slice::from_ref(doubt), ""))
 }
 

@@ -134,17 +134,18 @@ async fn run_at_most_once(cx: &Context) {
     let run = |program: &str| format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}");
     output(cx, &run("/no/such/program"), 127).await;
     output(cx, &run("ls /no/such/file"), 2).await;
-    output(cx, &run("false"), 1).await;
+    assert!(output(cx, &run("false"), 1).await.contains("its key is in doubt"));
     let refused = output(cx, &run("echo again"), 77).await;
     assert!(refused.contains("command began its work") && refused.contains("distlock resolve"), "{refused}");
     assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
     assert_eq!(json(cx, "show job").await["doubt"]["name"], "distlock run");
 
-    output(cx, "forget job", 0).await;
+    output(cx, "forget job --in-doubt", 0).await;
     output(cx, "resolve job null", 1).await;
     output(cx, &run("false"), 1).await;
     assert!(output(cx, "resolve job receipt", 2).await.contains("isn't JSON"));
     output(cx, "resolve job null", 0).await;
+    assert!(output(cx, "forget job --in-doubt", 1).await.contains("nothing was deleted"));
     assert!(output(cx, &run("false"), 0).await.contains("is done"));
     assert!(output(cx, "list --in-doubt", 0).await.starts_with("no keys are in doubt\n"));
 }
