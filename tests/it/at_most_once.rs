@@ -118,6 +118,17 @@ async fn a_late_retry_does_not_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_mark_that_the_store_loses_during_settle_is_written_again() {
+    let (store, locks, provider) = start().await;
+    timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
+    let retry = tokio::spawn(locks.scope(pay(provider.clone(), 1, 10 * SECOND)));
+    sleep(7 * SECOND).await;
+    assert!(locks.store().forget(Lock::new("order:1%distlock.mark", "", SECOND)).await.unwrap());
+    assert!(matches!(retry.await.unwrap(), Err(PayError::Lock(LockError::InDoubt { .. }))));
+    assert_eq!((provider.charges(), locks.doubts("").await.unwrap().len()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_ends_the_wait_for_settle() {
     let (store, locks, provider) = start().await;
     timeout(SECOND / 2, store.crash(|_| pay(provider.clone(), 1, Duration::ZERO))).await.unwrap_err();
@@ -222,8 +233,9 @@ async fn listeners_hear_of_each_doubt() {
     request().run(times_out()).await.unwrap_err();
     request().recover(DAY, || async { Ok(None) }).run(times_out()).await.unwrap_err();
     request().recover(Duration::ZERO, || async { Ok(None) }).run(times_out()).await.unwrap_err();
+    request().recover(DAY, || async { Err(PayError::Timeout) }).run(times_out()).await.unwrap_err();
     request().recover(DAY, || async { Ok(Some(1)) }).run(times_out()).await.unwrap();
-    for expected in ["left", "refused", "settling", "reran", "left", "recovered"] {
+    for expected in ["left", "refused", "settling", "reran", "left", "failed", "recovered"] {
         assert_eq!(outcomes.recv().await, Some(expected));
     }
 }

@@ -128,10 +128,10 @@ impl LockGuard {
         let request = self.lease.request();
         let saved = result.zip(request.terms.idempotent).zip(request.result_key());
         self.result = saved.map(|((text, keep), key)| CallResult::new(key.clone(), text, keep));
-        if let Some(mark) = &self.mark
-            && (self.result.is_some() || self.lease.is_saved_in_transaction())
-        {
-            mark.body_ended(true);
+        let has_result = self.result.is_some() || self.lease.is_saved_in_transaction();
+        // After a failed body, work that retains the lease may go on. So an open mark learns of that end only with the release.
+        if let Some(mark) = self.mark.as_ref().filter(|mark| has_result || !mark.is_open()) {
+            mark.body_ended(has_result);
         }
     }
 

@@ -129,7 +129,8 @@ pub enum LockEventKind {
     /// A call with `at_most_once` has left its key in doubt, or has found it so.
     #[non_exhaustive]
     InDoubt {
-        /// What the call did: `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, or `reran` its function.
+        /// What the call did: `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, `failed` in `recover`, or
+        /// `reran` its function.
         outcome: &'static str,
     },
     /// The function of an idempotent call has succeeded, but later calls won't get its result.

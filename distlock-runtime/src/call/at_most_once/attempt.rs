@@ -21,8 +21,8 @@ pub(crate) struct Attempt {
     pub(super) slot: Slot,
     mark: OwnMark,
     phase: Mutex<Phase>,
-    /// The text of an earlier attempt's mark, if this call has found one.
-    found: Mutex<Option<String>>,
+    /// The mark of an earlier attempt, if this call has found one.
+    found: Mutex<Option<StoredMark>>,
     refusal: Mutex<Option<LockError>>,
 }
 
@@ -64,29 +64,36 @@ impl Attempt {
 
     /// Writes the mark of this attempt. If an earlier attempt has left one, this returns that instead, unless it is the `settled` one.
     pub(super) async fn write_mark(&self, settled: Option<&str>) -> Result<Option<StoredMark>, StoreError> {
+        let found = self.found.lock().clone().filter(|_| settled.is_none());
         let before = self.enter(Phase::NoEffect);
         if before == Phase::Unmarked && settled.is_none() {
-            if self.slot.create(self.mark.text(true), self.mark.keep).await? {
+            if found.is_none() && self.slot.create(self.mark.text(true), self.mark.keep).await? {
                 return Ok(None);
             }
             if let Some(earlier) = self.slot.read().await? {
                 return Ok(Some(self.note_earlier(earlier, before)));
             }
         }
+        // A mark with a longer time than its text says only seems younger, which is safe.
+        let keep = found.as_ref().map_or(self.mark.keep, |found| found.keep.max(self.mark.keep));
         let mut earlier = None;
         let replace = |stored: Option<&str>| {
+            if let (None, Some(found)) = (stored, found) {
+                // An eviction or a restart of the store doesn't end a doubt that this call has seen.
+                self.report("left", "the store has lost the key's mark, so it is written again");
+                return Some(earlier.insert(found).text.clone());
+            }
             let other = stored.filter(|text| !self.mark.is(text) && Some(*text) != settled);
             earlier = other.and_then(|text| StoredMark::parse(text.to_owned()));
             earlier.is_none().then(|| self.mark.text(true))
         };
-        self.slot.swap(self.slot.timeout(), self.mark.keep, replace).await?;
+        self.slot.swap(self.slot.timeout(), keep, replace).await?;
         Ok(earlier.map(|earlier| self.note_earlier(earlier, before)))
     }
 
     fn note_earlier(&self, earlier: StoredMark, phase: Phase) -> StoredMark {
         self.enter(phase);
-        *self.found.lock() = Some(earlier.text.clone());
-        earlier
+        self.found.lock().insert(earlier).clone()
     }
 
     /// Returns the phase before.
@@ -116,7 +123,7 @@ impl Attempt {
         let is_saved = !had_no_effect && self.slot.engine.store.result(key).await?.is_some();
         let end = |stored: Option<&str>| {
             let is_ours = stored.is_none_or(|text| self.mark.is(text));
-            let is_recovered = is_saved && stored == self.found.lock().as_deref();
+            let is_recovered = is_saved && stored == self.found.lock().as_ref().map(|found| &*found.text);
             if is_recovered || is_ours && (had_no_effect || is_saved) {
                 Some(CLEARED.to_owned())
             } else {
@@ -204,11 +211,17 @@ impl Mark for Attempt {
             }
             (Phase::Running, false) => {
                 self.enter(Phase::Ended);
-                self.report("left", "the function has ended without a result, so the key is in doubt");
+                self.report(
+                    "left",
+                    "the function has ended without a result, so the key is in doubt unless it is decided already",
+                );
             }
             (Phase::Unmarked, true) => {
                 self.enter(Phase::Ended);
                 self.report("recovered", "the key was in doubt, and `recover` has found the result");
+            }
+            (Phase::Unmarked, false) if !self.is_refused() => {
+                self.report("failed", "`recover` has failed, so the key stays in doubt");
             }
             _ => {}
         }

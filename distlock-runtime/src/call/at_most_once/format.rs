@@ -81,6 +81,7 @@ fn keep(request: &Request, ttl: Duration) -> Duration {
 }
 
 /// A mark that was read. A member that can't be read gets the value that keeps the doubt for longest.
+#[derive(Clone)]
 pub(super) struct StoredMark {
     pub(super) text: String,
     pub(super) token: String,

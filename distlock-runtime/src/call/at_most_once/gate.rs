@@ -109,7 +109,7 @@ async fn question(attempt: &Attempt, mark: StoredMark) -> Result<Question, LockE
     let difference = Record::parse(&mark.text).and_then(|record| record.difference(request));
     if let Ok(Some(reason)) = difference {
         attempt.report("refused", "the key is in doubt, and belongs to another request; the function didn't run");
-        let reason = format!("its attempt is in doubt, and {reason}");
+        let reason = format!("there is no result yet, but an attempt in doubt, and {reason}");
         return Err(LockError::DifferentRequest { key: attempt.lease.key().to_owned(), reason });
     }
     let (Some(settle), Ok(None)) = (request.terms.settle, difference) else {
