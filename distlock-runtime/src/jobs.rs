@@ -7,7 +7,6 @@ mod schedule;
 #[cfg(feature = "cron")]
 mod cron;
 mod attempt;
-mod relay;
 mod status;
 
 use std::fmt::Display;
@@ -15,8 +14,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use self::attempt::Attempt;
-use self::relay::Relay;
-pub(crate) use self::relay::Scheduler;
 pub use self::schedule::Schedule;
 pub use self::status::JobStatus;
 use crate::call::Engine;
@@ -78,26 +75,19 @@ impl LockRequest {
     /// job.await??;
     /// # Ok(()) }
     /// ```
-    pub async fn schedule<F, E>(self, schedule: Schedule, job: impl FnMut(JobRun) -> F) -> Result<(), LockError>
+    pub async fn schedule<F, E>(self, schedule: Schedule, mut job: impl FnMut(JobRun) -> F) -> Result<(), LockError>
     where
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        Scheduler::new(Ok((self, schedule))).run(job, |ended| ended.map_err(|error| format!("{error:#}"))).await
-    }
-}
-
-impl Scheduler {
-    pub(crate) fn new(job: Result<(LockRequest, Schedule), LockError>) -> Scheduler {
-        let relay = Relay::default();
-        let job = job.and_then(|(request, schedule)| Job::new(request, schedule, relay.clone()));
-        let schedule = async {
-            match job?.run().await {
-                Err(LockError::ShuttingDown) => Ok(()),
-                ended => ended,
-            }
+        let work = |run| {
+            let work = job(run);
+            async { work.await.map_err(|error| format!("{error:#}")) }
         };
-        Scheduler::of(relay, Box::pin(schedule))
+        match Box::pin(Job::new(self, schedule)?.run(work)).await {
+            Err(LockError::ShuttingDown) => Ok(()),
+            ended => ended,
+        }
     }
 }
 
@@ -111,21 +101,16 @@ struct Job {
     max_hold: Option<Duration>,
     schedule: Schedule,
     log: JobLog,
-    function: Relay,
 }
 
 impl Job {
-    fn new(
-        LockRequest { engine, keys, options }: LockRequest,
-        schedule: Schedule,
-        function: Relay,
-    ) -> Result<Job, LockError> {
+    fn new(LockRequest { engine, keys, options }: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
         schedule.check()?;
         engine.watchdog.ensure_not_forked()?;
         let (options, max_hold) = options.of_job()?;
         let name = keys.first().cloned().unwrap_or_default();
         let log = JobLog::new(&name, engine.shown_keys);
-        let job = Job { engine, keys, name, options, max_hold, schedule, log, function };
+        let job = Job { engine, keys, name, options, max_hold, schedule, log };
         job.check()?;
         Ok(job)
     }
@@ -144,7 +129,10 @@ impl Job {
         }
     }
 
-    async fn run(self) -> Result<(), LockError> {
+    async fn run<F: Future<Output = Result<(), String>>>(
+        self,
+        mut work: impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError> {
         let mut after = self.register().await?;
         loop {
             let Some(next) = self.schedule.next(after) else {
@@ -155,13 +143,17 @@ impl Job {
                 self.sleep(left.min(LONGEST_SLEEP)).await?;
             }
             after = self.schedule.latest(next, now());
-            self.run_due(after).await?;
+            self.run_due(after, &mut work).await?;
         }
     }
 
-    async fn run_due(&self, due: u64) -> Result<(), LockError> {
+    async fn run_due<F: Future<Output = Result<(), String>>>(
+        &self,
+        due: u64,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<(), LockError> {
         for number in 1..=self.schedule.attempts {
-            match Attempt::new(self, due, number).outcome().await? {
+            match Attempt::new(self, due, number).outcome(work).await? {
                 Some(Outcome::Succeeded { ended }) => self.report_success(due, Some(ended)),
                 Some(Outcome::Failed { .. }) if number < self.schedule.attempts => {
                     self.sleep(self.schedule.pause_after(due, number)).await?;

@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{Either, select};
@@ -11,7 +12,7 @@ use futures_util::future::{Either, select};
 use super::status::{decode, encode};
 use super::{Job, JobRun, NAME, now, until};
 use crate::clock::Time;
-use crate::events::Outcome;
+use crate::events::{Outcome, contained};
 use crate::options::Options;
 use crate::{Lease, LockError, Release};
 
@@ -39,12 +40,15 @@ impl Attempt<'_> {
     }
 
     /// Returns `None` if the store was away until the next due time. The replica that runs next counts this one as skipped.
-    pub(super) async fn outcome(&self) -> Result<Option<Outcome>, LockError> {
+    pub(super) async fn outcome<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Option<Outcome>, LockError> {
         loop {
             let wait = until(self.next_due).unwrap_or(self.takeover_left().min(LONGEST_WAIT));
             let wait = wait.clamp(SHORTEST_WAIT, Options::MAX_WAIT);
             let end_of_wait = Time::now().saturating_add(wait);
-            match self.ask(wait).await {
+            match self.ask(wait, work).await {
                 Ok(outcome) => return Ok(Some(outcome)),
                 Err(LockError::Busy { .. }) => self.saw_run(end_of_wait),
                 // The store has refused the outcome, and keeps a tombstone in its place.
@@ -57,12 +61,16 @@ impl Attempt<'_> {
         }
     }
 
-    async fn ask(&self, wait: Duration) -> Result<Outcome, LockError> {
+    async fn ask<F: Future<Output = Result<(), String>>>(
+        &self,
+        wait: Duration,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
         let Attempt { job, due, number, .. } = *self;
         // Set if this replica has decided the outcome. A shutdown then waits for the status, too.
         let decided = OnceLock::new();
         let decide = async {
-            let outcome = self.run_alone().await?;
+            let outcome = self.run_alone(work).await?;
             decided.get_or_init(|| job.engine.finish_work());
             job.log.attempt_ended(due, number, &outcome);
             Ok::<_, LockError>(encode(&outcome))
@@ -76,7 +84,10 @@ impl Attempt<'_> {
     }
 
     /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next replica runs it.
-    async fn run_alone(&self) -> Result<Outcome, LockError> {
+    async fn run_alone<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
         let outer = Lease::current().unwrap_or_else(Lease::none);
         if outer.request().context.attempts() > 1 && !self.time_left().is_zero() {
             // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
@@ -88,7 +99,7 @@ impl Attempt<'_> {
         let has_begun = AtomicBool::new(false);
         let run = async {
             has_begun.store(true, Ordering::Relaxed);
-            if self.time_to_start().is_zero() { Ok(Outcome::Skipped) } else { self.run().await }
+            if self.time_to_start().is_zero() { Ok(Outcome::Skipped) } else { self.run(work).await }
         };
         // The outcome is saved without waiting for this release.
         let request = self.job.own_lock().release(Release::Background);
@@ -101,14 +112,17 @@ impl Attempt<'_> {
         ended.or_else(|error| if error.is_busy() { Ok(Outcome::Skipped) } else { Err(error) })
     }
 
-    async fn run(&self) -> Result<Outcome, LockError> {
+    async fn run<F: Future<Output = Result<(), String>>>(
+        &self,
+        work: &mut impl FnMut(JobRun) -> F,
+    ) -> Result<Outcome, LockError> {
         let lease = Lease::current().unwrap_or_else(Lease::none);
         let run =
             JobRun { due: UNIX_EPOCH + Duration::from_secs(self.due), attempt: self.number, lease: lease.clone() };
-        let mut work = pin!(self.job.function.run(run));
+        let mut work = pin!(async { work(run).await });
         let running = poll_fn(|cx| {
             self.saw_run(Time::now());
-            work.as_mut().poll(cx)
+            contained(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         });
         let ended = match self.job.max_hold {
             Some(time) => self.job.engine.until(Time::now().saturating_add(time), running).await?,

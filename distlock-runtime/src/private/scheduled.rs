@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use super::Call;
-use crate::jobs::Scheduler;
 use crate::manager::scope;
 use crate::{JobRun, LockError, LockRequest, Schedule, events};
 
@@ -85,24 +84,19 @@ pub fn every(period: Duration) -> Result<Schedule, LockError> {
 
 /// Runs the body at each due time. An error is logged, too, because few await the task.
 pub async fn schedule<F: Future>(
-    call: Call,
+    Call { manager, keys, options, site, .. }: Call,
     schedule: Result<Schedule, LockError>,
     JobFunctions { of_run, at_end }: JobFunctions<F::Output>,
-    body: impl FnMut(JobRun) -> F,
+    mut body: impl FnMut(JobRun) -> F,
 ) -> F::Output {
-    let function = call.site.function;
-    let ended = scheduler(call, schedule).run(body, of_run).await;
-    at_end(logged(function, ended))
-}
-
-fn scheduler(Call { manager, keys, options, .. }: Call, schedule: Result<Schedule, LockError>) -> Scheduler {
-    let job = || {
+    let job = async {
         let engine = manager.map_or_else(scope::manager, Ok)?.engine;
-        Ok((LockRequest { engine, keys: vec![keys?.first().to_string()], options }, schedule?))
+        let keys = vec![keys?.first().to_string()];
+        let work = |run| {
+            let body = body(run);
+            async move { of_run(body.await) }
+        };
+        LockRequest { engine, keys, options }.schedule(schedule?, work).await
     };
-    Scheduler::new(job())
-}
-
-fn logged(function: &'static str, ended: Result<(), LockError>) -> Result<(), LockError> {
-    ended.inspect_err(|error| events::not_run(Some(function), error))
+    at_end(job.await.inspect_err(|error| events::not_run(Some(site.function), error)))
 }
