@@ -23,7 +23,7 @@ mod weak;
 use std::fmt;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
 use crate::key::Key;
 use crate::request::{Acquisition, Request};
+use crate::sync::{Mutex, MutexGuard};
 use crate::{FencingToken, LockError, LostReason, events};
 
 /// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and only
@@ -218,7 +219,7 @@ impl Lease {
     }
 
     fn progress(&self) -> MutexGuard<'_, Option<Progress>> {
-        self.0.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.progress.lock()
     }
 
     pub(crate) fn request(&self) -> &Arc<Request> {
@@ -231,7 +232,7 @@ impl Lease {
 
     /// The token that the store has given with the lock, also if this call didn't ask for one.
     pub(crate) fn any_fencing_token(&self) -> Option<FencingToken> {
-        *self.0.fencing_token.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.fencing_token.lock()
     }
 
     /// Judges the lease by the clock. The reason is [`LostReason::Released`] once it has ended.
@@ -357,7 +358,7 @@ impl Lease {
 
     /// Has the task woken that polls the function, if the lock is lost.
     pub(crate) fn watch_body(&self, waker: &Waker) {
-        let mut body = self.0.body.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut body = self.0.body.lock();
         match body.as_mut() {
             Some(known) => known.clone_from(waker),
             None => *body = Some(waker.clone()),
@@ -365,7 +366,7 @@ impl Lease {
     }
 
     fn wake_body(&self) {
-        let body = self.0.body.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let body = self.0.body.lock().take();
         if let Some(body) = body {
             body.wake();
         }

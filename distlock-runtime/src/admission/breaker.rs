@@ -7,7 +7,7 @@
 //! ```
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -19,6 +19,7 @@ use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
 use crate::options::Terms;
 use crate::store::{Lock, Released, Store, StoreError};
+use crate::sync::{Mutex, MutexGuard};
 use crate::task;
 
 /// For how long a shard must fail to be down. A closed connection is replaced faster.
@@ -143,7 +144,7 @@ impl Breaker {
 
     fn suspect(self: &Arc<Self>, key: &Key) {
         let (Some(shard), Some(runtime)) = (self.shard(key), self.runtime.get()) else { return };
-        let mut incidents = self.incidents();
+        let mut incidents = self.incidents.lock();
         if incidents.iter().any(|incident| incident.shard == shard) {
             return;
         }
@@ -162,7 +163,7 @@ impl Breaker {
     }
 
     fn end(&self, incident: &Arc<Incident>) {
-        let mut incidents = self.incidents();
+        let mut incidents = self.incidents.lock();
         incidents.retain(|other| !Arc::ptr_eq(other, incident));
         self.has_incidents.store(!incidents.is_empty(), Ordering::Relaxed);
         drop(incidents);
@@ -175,21 +176,17 @@ impl Breaker {
 
     fn incident(&self, key: &Key) -> Option<Arc<Incident>> {
         let shard = self.has_incidents.load(Ordering::Relaxed).then(|| self.shard(key))??;
-        self.incidents().iter().find(|incident| incident.shard == shard).cloned()
+        self.incidents.lock().iter().find(|incident| incident.shard == shard).cloned()
     }
 
     fn shard(&self, key: &Key) -> Option<u64> {
         self.store.shard(key.as_str()).map(|shard| shard.id)
     }
-
-    fn incidents(&self) -> MutexGuard<'_, Vec<Arc<Incident>>> {
-        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Incident {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_over(&self) -> bool {

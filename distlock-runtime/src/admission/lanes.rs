@@ -1,7 +1,7 @@
 //! Limits the requests in flight. Each kind of request has a lane with its own limit, so that no kind queues behind another.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::gauge::Gauge;
 use crate::store::{SHORT_RESULT, Shard};
+use crate::sync::Mutex;
 use crate::task;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +97,8 @@ impl Lanes {
         matches!(lane, Lane::New | Lane::Backlog)
             && self.queued_cleanups.get() > 0
             && self
-                .limiters()
+                .limiters
+                .lock()
                 .iter()
                 .any(|(id, limiter)| id.shard == shard.id && id.lane.frees_locks() && is_full(limiter))
     }
@@ -123,14 +125,14 @@ impl Lanes {
 
     /// Wakes all that queue for a shard.
     pub(super) fn reset(&self, shard: u64) {
-        let removed: Vec<_> = self.limiters().extract_if(.., |(id, _)| id.shard == shard).collect();
+        let removed: Vec<_> = self.limiters.lock().extract_if(.., |(id, _)| id.shard == shard).collect();
         removed.iter().filter_map(|(_, limiter)| limiter.upgrade()).for_each(|limiter| limiter.slots.close());
     }
 
     fn limiter(&self, shard: Shard, lane: Lane) -> Arc<Limiter> {
         let lane = if let Lane::Upload(_) = lane { Lane::Upload(0) } else { lane };
         let id = Id { shard: shard.id, lane, runtime: Handle::try_current().ok().map(|runtime| runtime.id()) };
-        let mut limiters = self.limiters();
+        let mut limiters = self.limiters.lock();
         let known = limiters.iter().find(|known| known.0 == id).and_then(|known| known.1.upgrade());
         known.filter(|limiter| !limiter.slots.is_closed()).unwrap_or_else(|| {
             let slots = Semaphore::new(lane.limit(shard));
@@ -139,10 +141,6 @@ impl Lanes {
             limiters.push((id, Arc::downgrade(&limiter)));
             limiter
         })
-    }
-
-    fn limiters(&self) -> MutexGuard<'_, Vec<(Id, Weak<Limiter>)>> {
-        self.limiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

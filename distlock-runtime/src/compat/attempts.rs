@@ -1,11 +1,12 @@
 //! The attempts for each lock. A store tracks its unanswered requests itself, while a backend leaves that to distlock.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::backend::{Attempt, FORGET, Route, value};
 use crate::clock::Time;
 use crate::store::Lock;
+use crate::sync::Mutex;
 use crate::token::Token;
 
 /// Has a record, by token and key, for each lock that the backend may have.
@@ -37,7 +38,7 @@ pub(super) struct Request<'a> {
 impl Attempts {
     /// Begins a request. Unless it `reuses_values`, a lock that was refused before gets a new value.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> Request<'a> {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {
             // A lock that expires is never released, so its record has to expire, too.
             let now = Time::now();
@@ -58,18 +59,14 @@ impl Attempts {
 
     /// Returns the record of a lock, and keeps it for another lease.
     pub(super) fn get(&self, lock: &Lock<'_>) -> Record {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let Some(record) = records.get_mut(&id(lock)) else { return Record::new(lock) };
         record.expires = expiry(lock);
         record.clone()
     }
 
     pub(super) fn remove(&self, lock: &Lock<'_>) {
-        self.records().remove(&id(lock));
-    }
-
-    fn records(&self) -> MutexGuard<'_, HashMap<String, Record>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().remove(&id(lock));
     }
 }
 

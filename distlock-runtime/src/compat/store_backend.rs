@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::backend::{
 };
 use super::waiters::Waiters;
 use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Store, StoreError, WaitEvent};
+use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
 /// Stands for the token of a holder, which a store doesn't tell.
@@ -229,7 +230,7 @@ impl<S: Store> StoreBackend<S> {
 
     /// Lets a `TestStore` report lost locks to a lock manager. It takes the callback at once, and has no background work.
     fn register(&self, lost: &WeakLost) {
-        let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut registered = self.registered.lock();
         registered.retain(|known| known.strong_count() > 0);
         if !registered.iter().any(|known| known.ptr_eq(lost)) {
             registered.push(lost.clone());

@@ -1,11 +1,10 @@
 //! The callers that wait through one backend. The store decides who gets a lock, but doesn't show its queue.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use tokio::sync::broadcast;
 
 use super::backend::{Entry, FORGET, Listener, PATIENCE, split};
 use crate::clock::Time;
+use crate::sync::Mutex;
 
 pub(super) struct Waiters {
     queue: Mutex<Vec<Waiter>>,
@@ -23,7 +22,7 @@ struct Waiter {
 impl Waiters {
     /// Adds a caller, or keeps its place. Returns whether it is the first.
     pub(super) fn join(&self, entry: &Entry<'_>) -> bool {
-        let (mut queue, seen) = (self.queue(), Time::now());
+        let (mut queue, seen) = (self.queue.lock(), Time::now());
         queue.retain(|waiter| seen.saturating_since(waiter.seen) < FORGET);
         if let Some(waiter) = queue.iter_mut().find(|waiter| waiter.is(entry)) {
             waiter.seen = seen;
@@ -36,11 +35,11 @@ impl Waiters {
 
     /// Removes a caller, and returns whether it was waiting.
     pub(super) fn leave(&self, entry: &Entry<'_>) -> bool {
-        self.queue().extract_if(.., |waiter| waiter.is(entry)).count() > 0
+        self.queue.lock().extract_if(.., |waiter| waiter.is(entry)).count() > 0
     }
 
     pub(super) fn wake_first(&self, key: &str) {
-        let first = first(&self.queue(), key).cloned();
+        let first = first(&self.queue.lock(), key).cloned();
         if let Some(first) = first {
             let _ = self.wakeups.send(first);
         }
@@ -57,10 +56,6 @@ impl Waiters {
                 }
             }
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Vec<Waiter>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,6 @@
 //! Keeps the log short while the store fails. Metrics and listeners still get every event.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tracing::{info, warn};
@@ -9,6 +8,7 @@ use tracing::{info, warn};
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
+use crate::sync::Mutex;
 
 /// How many calls may warn of a failure in each period.
 const WARNINGS: u32 = 10;
@@ -53,7 +53,7 @@ impl FailureLog {
     }
 
     fn take_from_budget(&self) -> bool {
-        let (now, mut period) = (Time::now(), self.period.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut period) = (Time::now(), self.period.lock());
         *period = if now < period.0 { (period.0, period.1.saturating_add(1)) } else { (now.saturating_add(PERIOD), 1) };
         period.1 <= WARNINGS
     }

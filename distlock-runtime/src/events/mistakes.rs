@@ -1,11 +1,12 @@
 //! Mistakes of the application that would otherwise stay silent.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 
 use tracing::{error, info, warn};
 
 use crate::LockError;
+use crate::sync::Mutex;
 
 /// A function did not run. Its caller gets the error, but `or_else` may drop it.
 ///
@@ -16,7 +17,7 @@ pub(crate) fn not_run(function: Option<&'static str>, error: &LockError) {
 
     if let LockError::InvalidKey { reason, .. } | LockError::InvalidOption { reason, .. } = error {
         warn!(target: "distlock", function, kind = error.label(), reason, "function did not run");
-    } else if TOLD.lock().unwrap_or_else(PoisonError::into_inner).insert((function, error.label())) {
+    } else if TOLD.lock().insert((function, error.label())) {
         if matches!(error, LockError::ShuttingDown) {
             info!(target: "distlock", function, "function did not run, because the lock manager is shutting down");
         } else {

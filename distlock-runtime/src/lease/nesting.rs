@@ -1,6 +1,6 @@
 //! The lease of a nested call. It has no deadline of its own, and lasts while all its outer leases do.
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::RwLock;
 
@@ -22,7 +22,7 @@ impl Lease {
         let (acquired, acquisition) = (first.0.acquired, first.0.acquisition.clone().taken_over(request));
         let lease = Lease::with(acquisition, token, outer.into(), acquired, Phase::Until(Time::FAR_FUTURE));
         for outer in &lease.0.outer {
-            let mut nested = outer.0.nested.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut nested = outer.0.nested.lock();
             nested.retain(|nested| nested.strong_count() > 0);
             nested.push(Arc::downgrade(&lease.0));
         }
@@ -66,13 +66,13 @@ impl Lease {
     /// Sets a token that was issued for the keys of all roots. The outer calls get it too, or their later writes would be refused.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {
-            let mut known = lease.0.fencing_token.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = lease.0.fencing_token.lock();
             *known = (*known).max(Some(token));
         }
     }
 
     pub(super) fn wake_nested(&self) {
-        let nested = std::mem::take(&mut *self.0.nested.lock().unwrap_or_else(PoisonError::into_inner));
+        let nested = std::mem::take(&mut *self.0.nested.lock());
         for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
             nested.wake_body();
             nested.wake_nested();

@@ -1,13 +1,14 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
 use crate::key::{Key, Keys};
 use crate::request::Request;
+use crate::sync::Mutex;
 
 /// The releases that go on although their calls have returned.
 ///
@@ -32,7 +33,7 @@ pub(super) struct PendingRelease {
 impl PendingReleases {
     pub(super) fn begin(self: &Arc<Self>, request: Arc<Request>) -> PendingRelease {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.lock().extend(request.keys.iter().map(|key| (hash(key), number)));
+        self.under_way.lock().extend(request.keys.iter().map(|key| (hash(key), number)));
         PendingRelease { releases: self.clone(), request, number }
     }
 
@@ -55,12 +56,8 @@ impl PendingReleases {
     }
 
     fn has(&self, keys: &Keys, last: u64) -> bool {
-        let under_way = self.lock();
+        let under_way = self.under_way.lock();
         keys.iter().map(hash).any(|hash| under_way.range((hash, 0)..=(hash, last)).next().is_some())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<(u64, u64)>> {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

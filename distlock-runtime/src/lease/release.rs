@@ -1,11 +1,11 @@
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use crate::request::Acquisition;
 use crate::store::{Lock, Released, Store, StoreError};
+use crate::sync::Mutex;
 
 /// What came of releasing all locks of one acquisition.
 #[derive(Debug)]
@@ -46,12 +46,12 @@ pub(crate) async fn release(
     let answers = Mutex::new(Answers { open: locks.len(), outcome: Ok(Outcome::ALL_FREE) });
     let answer = |key, answer| {
         let saves = locks.get(key).is_some_and(|lock: &Lock<'_>| lock.save.is_some());
-        answers.lock().unwrap_or_else(PoisonError::into_inner).add(key, saves, answer);
+        answers.lock().add(key, saves, answer);
     };
     let mut releasing = pin!(store.release(&locks, &answer));
     poll_fn(|cx| {
         let is_over = releasing.as_mut().poll(cx).is_ready();
-        let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = answers.lock();
         if !is_over && answers.open > 0 {
             return Poll::Pending;
         }

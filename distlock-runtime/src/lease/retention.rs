@@ -1,8 +1,9 @@
 //! Work that outlives its call keeps the locks: a blocking closure, a nested call that finishes, a result that is being saved.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use super::Lease;
+use crate::sync::{Mutex, MutexGuard};
 
 /// Keeps a lease from being released. It can still be lost.
 pub(crate) struct Retention {
@@ -39,7 +40,7 @@ impl Lease {
     /// Does the same. If the lease is retained, the last retention drops what `guard` returns.
     pub(crate) fn seal_or_defer(&self, guard: impl FnOnce() -> Box<dyn Send>) -> bool {
         let Some(retained) = self.seal_unless_retained() else { return true };
-        *retained.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(guard());
+        *retained.0.lock() = Some(guard());
         false
     }
 
@@ -53,6 +54,6 @@ impl Lease {
     }
 
     fn retention(&self) -> MutexGuard<'_, State> {
-        self.0.retention.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.retention.lock()
     }
 }

@@ -1,9 +1,8 @@
 //! Saves a result that the release of its call couldn't save.
 
-use std::sync::{Mutex, PoisonError};
-
 use crate::request::Acquisition;
 use crate::store::{Lock, Renewed, Save, Store, StoreError};
+use crate::sync::Mutex;
 
 /// The record that says only that the work is done. It is short and plain ASCII, so a store may accept it in place of a result.
 pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","format":2}"#;
@@ -49,6 +48,6 @@ pub(crate) async fn save(store: &dyn Store, acquisition: &Acquisition, text: Opt
 /// Returns the last answer.
 async fn renew(store: &dyn Store, locks: &[Lock<'_>]) -> Result<Renewed, StoreError> {
     let last = Mutex::new(Err(StoreError::unanswered("the store left out an answer")));
-    store.renew(locks, &|_, answer| *last.lock().unwrap_or_else(PoisonError::into_inner) = answer).await;
-    last.into_inner().unwrap_or_else(PoisonError::into_inner)
+    store.renew(locks, &|_, answer| *last.lock() = answer).await;
+    last.into_inner()
 }

@@ -1,4 +1,4 @@
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 
@@ -8,6 +8,7 @@ use crate::LostReason;
 use crate::admission::Admission;
 use crate::clock::Time;
 use crate::store::Store;
+use crate::sync::{Mutex, MutexGuard};
 
 /// What the watchdog's thread shares with its handle, and with the requests that are under way.
 pub(super) struct Shared {
@@ -42,8 +43,7 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // No code of ours panics while it holds the lock.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// What is due, and when the thread has to look again. Nothing once the lock manager is gone and all its locks are free.

@@ -1,9 +1,10 @@
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use crate::events::Reporter;
 use crate::key::Key;
 use crate::request::{Acquisition, CallResult, Request};
+use crate::sync::Mutex;
 use crate::token::Token;
 
 /// The results that are still to be saved. A release that is under way owns each of them.
@@ -19,7 +20,7 @@ struct Unsaved {
 impl UnsavedResults {
     pub(super) fn add(&self, acquisition: &Acquisition) {
         if let Some(result) = acquisition.result().map(Arc::downgrade) {
-            let mut all = self.lock();
+            let mut all = self.0.lock();
             all.retain(|unsaved| unsaved.result.strong_count() > 0);
             all.push(Unsaved {
                 result,
@@ -30,7 +31,8 @@ impl UnsavedResults {
     }
 
     pub(super) fn find(&self, key: &Key) -> Option<Arc<str>> {
-        self.lock()
+        self.0
+            .lock()
             .iter()
             .filter_map(Unsaved::result)
             .find(|result| result.key == *key)
@@ -38,17 +40,13 @@ impl UnsavedResults {
     }
 
     pub(super) fn report(&self) {
-        let all = std::mem::take(&mut *self.lock());
+        let all = std::mem::take(&mut *self.0.lock());
         for unsaved in all {
             if let Some(acquisition) = unsaved.result().and(unsaved.request.upgrade()).map(Acquisition::new) {
                 let why = "the store didn't accept it before the shutdown";
                 Reporter { token: &unsaved.token, ..acquisition.reporter() }.result_lost(why);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Unsaved>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 use std::iter::successors;
-use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
 
-#[cfg(feature = "idempotent")]
 use crate::call::saved_text;
 use crate::error::invalid;
 use crate::lease::Lease;
 use crate::store::StoreError;
+#[cfg(feature = "idempotent")]
+use crate::sync::Mutex;
 use crate::text::OneLine;
 use crate::{LockError, LostReason};
 
@@ -107,7 +107,7 @@ fn sql(function: &str, lease: &Lease) -> Result<&'static str, LockError> {
         invalid("url", "the locks aren't in PostgreSQL, so no transaction can hold on to them; use a `postgres://` URL")
     })?;
     let sql = format!("SELECT \"{}\".{function}($1)", schema.replace('"', "\"\""));
-    let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut texts = TEXTS.lock();
     let text = texts.get(sql.as_str()).copied().unwrap_or_else(|| sql.leak());
     texts.insert(text);
     Ok(text)

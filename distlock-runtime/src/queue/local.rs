@@ -1,7 +1,7 @@
 use std::collections::HashMap;
 use std::future::pending;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
@@ -13,6 +13,7 @@ use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::{Lease, Parked, Progress, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
+use crate::sync::{Mutex, MutexGuard};
 
 /// For how long the caller at the front may do nothing. After that, nobody polls it, and the others pass it by.
 pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(1);
@@ -96,13 +97,13 @@ enum Heard {
 
 impl LocalQueues {
     pub(crate) fn len(&self) -> usize {
-        self.by_name.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.by_name.lock().len()
     }
 
     /// Joins the queue for `key`, at its end.
     pub(crate) fn join(self: &Arc<Self>, key: &Key) -> LocalWaiter {
         let name = (Handle::try_current().ok().map(|runtime| runtime.id()), key.clone());
-        let mut queues = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.by_name.lock();
         let known = queues.entry(name.clone()).or_default();
         let queue = known.upgrade().unwrap_or_else(|| {
             let queue = Arc::new(LocalQueue::new(self.clone(), name));
@@ -137,7 +138,7 @@ impl LocalQueue {
 
     /// Wakes all waiters, so that they form a new queue. Callers that nobody polls stay behind.
     pub(crate) fn abandon(&self) {
-        let mut queues = self.queues.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.by_name.lock();
         if queues.get(&self.name).is_some_and(|known| std::ptr::eq(known.as_ptr(), self)) {
             queues.remove(&self.name);
         }
@@ -183,13 +184,13 @@ impl LocalQueue {
             return Time::now().as_nanos() > due;
         }
         // A guard may be kept although its lock is lost.
-        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.held.lock();
         held.as_ref().and_then(WeakLease::upgrade).is_some_and(|lease| lease.lost_for() > LONGEST_SILENCE)
     }
 
     /// The caller at the front holds the lock now. Its function may take its time.
     pub(crate) fn held_by(&self, lease: &Lease) {
-        *self.held.lock().unwrap_or_else(PoisonError::into_inner) = Some(lease.downgrade());
+        *self.held.lock() = Some(lease.downgrade());
         *self.heard() = Heard::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
     }
@@ -229,13 +230,13 @@ impl LocalQueue {
     }
 
     fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heard.lock()
     }
 }
 
 impl Drop for LocalQueue {
     fn drop(&mut self) {
-        let mut queues = self.queues.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.by_name.lock();
         // Somebody may have begun a new one.
         if let Some(new) = queues.remove(&self.name).filter(|queue| queue.strong_count() > 0) {
             queues.insert(self.name.clone(), new);
@@ -305,7 +306,7 @@ impl Front {
 
     /// What the caller before has left.
     pub(crate) fn take(&self) -> Option<HandOver> {
-        self.queue.hand_over.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.queue.hand_over.lock().take()
     }
 
     /// Leaves a place in the store's queue to the next caller, if that can come to the front at once. Otherwise, the place is given up.
@@ -319,7 +320,7 @@ impl Front {
 
     /// Leaves something to the next caller. If there is none, the queue ends, and gives it back.
     pub(crate) fn leave(self, hand_over: HandOver) {
-        let earlier = self.queue.hand_over.lock().unwrap_or_else(PoisonError::into_inner).replace(hand_over);
+        let earlier = self.queue.hand_over.lock().replace(hand_over);
         // Not under the lock: dropping it has more to do.
         drop(earlier);
     }

@@ -1,5 +1,5 @@
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -11,6 +11,7 @@ use crate::store::{
     Store, StoreError, Unsupported, WaitEvent, is_mark,
 };
 use crate::stores::memory::MemoryStore;
+use crate::sync::Mutex;
 
 /// The pause after a failed or refused attempt of a waiting caller.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -50,22 +51,22 @@ impl TestStore {
     /// Refuses the next attempts to acquire a lock, as if `somebody-else` held it for another second. A call with `wait` or
     /// `retry` asks again, so give `u32::MAX` to keep the lock busy.
     pub fn refuse(&self, attempts: u32) {
-        self.faults().refused = attempts;
+        self.faults.lock().refused = attempts;
     }
 
     /// Fails the next requests, as if the server could not be reached. Nothing is carried out.
     pub fn fail(&self, requests: u32) {
-        self.faults().failing = requests;
+        self.faults.lock().failing = requests;
     }
 
     /// Carries out the next requests, but doesn't answer them. The caller waits for its command timeout.
     pub fn drop_replies(&self, requests: u32) {
-        self.faults().replies_dropped = requests;
+        self.faults.lock().replies_dropped = requests;
     }
 
     /// Delays every request from now on. One that is delayed for the command timeout is carried out, but not answered.
     pub fn delay(&self, delay: Duration) {
-        self.faults().delay = delay;
+        self.faults.lock().delay = delay;
     }
 
     /// Takes the lock on `key` from all its holders. Their functions are stopped at their next `.await`. Returns whether somebody held the
@@ -75,7 +76,7 @@ impl TestStore {
         let locks: Vec<_> = tokens.iter().map(|token| Lock::new(key, token, Duration::ZERO)).collect();
         // Memory answers at once.
         let _ = self.memory.release(&locks, &|_, _| ()).now_or_never();
-        let managers: Vec<Lost> = self.faults().managers.iter().filter_map(Weak::upgrade).collect();
+        let managers: Vec<Lost> = self.faults.lock().managers.iter().filter_map(Weak::upgrade).collect();
         for lost in managers {
             for token in &tokens {
                 lost(token);
@@ -84,18 +85,13 @@ impl TestStore {
         !tokens.is_empty()
     }
 
-    fn faults(&self) -> MutexGuard<'_, Faults> {
-        // No code panics while it holds them.
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins a request. Returns whether it will be answered.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
         if self.has_crashed.as_ref().is_some_and(|has_crashed| *has_crashed.borrow()) {
             return pending().await;
         }
         let delay = {
-            let mut faults = self.faults();
+            let mut faults = self.faults.lock();
             if take(&mut faults.failing) {
                 return Err(StoreError::transient("the test store was told to fail"));
             }
@@ -111,7 +107,7 @@ impl TestStore {
     }
 
     fn refuses(&self) -> bool {
-        take(&mut self.faults().refused)
+        take(&mut self.faults.lock().refused)
     }
 
     async fn batch<'a, T>(
@@ -249,7 +245,7 @@ impl Store for TestStore {
     }
 
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        let mut faults = self.faults();
+        let mut faults = self.faults.lock();
         faults.managers.retain(|manager| manager.strong_count() > 0);
         faults.managers.push(Arc::downgrade(&lost));
         Box::pin(async move {
