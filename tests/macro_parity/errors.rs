@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use crate::scratch::{Finding, Scratch, plain};
+use crate::compiler::{Finding, RUSTC, plain};
 
 const HEADER: &str = "
 #![allow(dead_code, unused, clippy::all)]
@@ -160,16 +160,13 @@ const NOT_SEND: &[&str] = &[
 fn errors_are_at_the_tokens_of_the_plain_function() {
     let files =
         [("unresolved", code(UNRESOLVED, false)), ("wrong", code(WRONG, false)), ("not-send", code(NOT_SEND, true))];
-    let mut scratch = Scratch::new("errors");
-    for (name, code) in &files {
-        scratch.library(&format!("{name}-plain"), "2024", &plain(code), "");
-        scratch.library(&format!("{name}-locked"), "2024", code, "");
-    }
     let mut differences = String::new();
-    for (pair, (name, code)) in scratch.findings("check").chunks(2).zip(&files) {
-        assert!(pair[0].len() >= SHAPES.len(), "the cases of `{name}` have {} errors alone", pair[0].len());
-        describe(&pair[0], &pair[1], "missing", code, &mut differences);
-        describe(&pair[1], &pair[0], "added", code, &mut differences);
+    for (name, code) in &files {
+        let without = RUSTC.library(&plain(code)).findings();
+        let with = RUSTC.library(code).findings();
+        assert!(without.len() >= SHAPES.len(), "the cases of `{name}` have {} errors alone", without.len());
+        describe(&without, &with, "missing", code, &mut differences);
+        describe(&with, &without, "added", code, &mut differences);
     }
     assert!(differences.is_empty(), "with the attribute there are differences:\n{differences}");
 }

@@ -2,45 +2,29 @@
 
 use std::collections::BTreeSet;
 
-use crate::scratch::{Finding, Scratch, plain};
+use crate::compiler::{Compiler, Finding, check_each, plain, programs, root};
 
 const CASES: &str = include_str!("cases/lints.rs");
 
 /// Everything that a strict project asks for. As a warning, each of them is said, and not only the first.
 const STRICT: &str = "
-[lints.rust]
-warnings = \"warn\"
-missing_docs = \"warn\"
-unreachable_code = \"warn\"
-unreachable_pub = \"warn\"
-unused_qualifications = \"warn\"
-unsafe_code = \"forbid\"
-rust_2018_idioms = { level = \"warn\", priority = -1 }
-unused = { level = \"warn\", priority = -1 }
-
-[lints.clippy]
-all = { level = \"warn\", priority = -1 }
-pedantic = { level = \"warn\", priority = -1 }
-nursery = { level = \"warn\", priority = -1 }
-unreachable = \"warn\"
-unwrap_used = \"warn\"
-expect_used = \"warn\"
-panic = \"warn\"
-shadow_unrelated = \"warn\"
+    --cap-lints warn -W rust_2018_idioms -W unused -W clippy::all -W clippy::pedantic -W clippy::nursery
+    -W missing_docs -W unreachable_code -W unreachable_pub -W unused_qualifications -F unsafe_code
+    -W clippy::unreachable -W clippy::unwrap_used -W clippy::expect_used -W clippy::panic -W clippy::shadow_unrelated
 ";
+
+fn clippy(edition: &str) -> Compiler<'_> {
+    Compiler { program: "clippy-driver", edition, flags: STRICT }
+}
 
 #[test]
 fn the_lints_are_those_of_the_plain_function() {
-    let mut scratch = Scratch::new("lints");
     for edition in ["2021", "2024"] {
-        scratch.library(&format!("plain-{edition}"), edition, &plain(CASES), STRICT);
-        scratch.library(&format!("locked-{edition}"), edition, CASES, STRICT);
-    }
-    let found = scratch.findings("clippy");
-    for (pair, edition) in found.chunks(2).zip(["2021", "2024"]) {
-        assert!(pair[0].len() > 40, "the cases raise {} lints alone", pair[0].len());
-        assert_eq!(missing_in(&pair[1], &pair[0]), [], "lints that the attribute swallows in edition {edition}");
-        assert_eq!(missing_in(&pair[0], &pair[1]), [], "lints that the attribute adds in edition {edition}");
+        let without = clippy(edition).library(&plain(CASES)).findings();
+        let with = clippy(edition).library(CASES).findings();
+        assert!(without.len() > 40, "the cases raise {} lints alone", without.len());
+        assert_eq!(missing_in(&with, &without), [], "lints that the attribute swallows in edition {edition}");
+        assert_eq!(missing_in(&without, &with), [], "lints that the attribute adds in edition {edition}");
     }
 }
 
@@ -55,30 +39,18 @@ fn missing_in(these: &BTreeSet<Finding>, others: &BTreeSet<Finding>) -> Vec<Find
 
 #[test]
 fn accepted_functions_compile_without_a_warning() {
-    let mut scratch = Scratch::new("no-lints");
+    let folder = root().join("tests/macro_parity");
     for edition in ["2021", "2024"] {
-        let fits = |shape: &&String| edition == "2024" || !ONLY_2024.iter().any(|name| shape.contains(name));
-        let targets: String = shapes().iter().filter(fits).map(|shape| target(shape)).collect();
-        scratch.package(&format!("shapes-{edition}"), edition, OTHERS, &format!("{targets}{STRICT}"));
-    }
-    for (found, edition) in scratch.findings("clippy").into_iter().zip(["2021", "2024"]) {
-        let strange: Vec<Finding> = found.into_iter().filter(|finding| !OWN.contains(&&*finding.code)).collect();
-        assert_eq!(strange, [], "in edition {edition}");
+        let mut shapes = programs(&folder, "accepted");
+        shapes.retain(|shape| edition == "2024" || !ONLY_2024.iter().any(|name| shape.ends_with(name)));
+        let mut found = check_each(&shapes, |shape| Vec::from_iter(clippy(edition).program(&folder, shape).findings()));
+        found.retain(|finding| !OWN.contains(&&*finding.code));
+        assert_eq!(found, [], "in edition {edition}");
     }
 }
 
 /// What borrows from arguments in a way that edition 2021 does not know, or uses the later prelude under other names.
-const ONLY_2024: &[&str] = &["returned_futures", "hygiene", "renamed_crate"];
-
-/// The crates of the other attributes that these functions have.
-const OTHERS: &str = "\
-async-recursion = \"1\"
-async-trait = \"0.1\"
-rstest = { version = \"*\", default-features = false }
-serde = \"1\"
-tokio = { version = \"1\", default-features = false, features = [\"macros\", \"rt-multi-thread\", \"time\"] }
-tracing = \"0.1\"
-";
+const ONLY_2024: &[&str] = &["returned_futures.rs", "hygiene.rs", "renamed_crate.rs"];
 
 /// What the functions do by themselves, for the sake of shortness.
 const OWN: &[&str] = &[
@@ -103,17 +75,3 @@ const OWN: &[&str] = &[
     "clippy::iter_on_single_items",
     "clippy::redundant_closure_for_method_calls",
 ];
-
-/// Programs whose functions have all shapes that the attribute accepts.
-fn shapes() -> Vec<String> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/macro_parity/accepted");
-    let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
-    let mut files: Vec<String> = files.map(|file| file.to_str().unwrap().to_owned()).collect();
-    files.sort();
-    files
-}
-
-fn target(path: &str) -> String {
-    let name = path.rsplit('/').next().unwrap().trim_end_matches(".rs");
-    format!("[[bin]]\nname = {name:?}\npath = {path:?}\n\n")
-}

@@ -1,11 +1,13 @@
 //! The annotated function against the plain one: the same lints, the same errors, the same behaviour.
 //!
-//! The tests that compare what the compiler says build small crates in the target folder, once with the attribute and
+//! The tests that compare what the compiler says check small crates, once with the attribute and
 //! once without it. In the code of both, everything stands on the same line and column.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod scratch;
+mod compiler;
+mod messages;
+mod released;
 mod lints;
 mod errors;
 mod suggestions;

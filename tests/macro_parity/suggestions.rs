@@ -1,6 +1,6 @@
 //! What the compiler offers to write would not be written over the template of a key.
 
-use crate::scratch::Scratch;
+use crate::compiler::RUSTC;
 
 const CASES: &str = r#"
 #![allow(dead_code)]
@@ -38,13 +38,10 @@ async fn misspells_a_method(name: String) -> Result<String, LockError> {
 
 #[test]
 fn no_template_is_edited() {
-    let mut scratch = Scratch::new("suggestions");
     // Each part alone, since of a type that is wrong the compiler speaks before it looks at what moves.
     let (moved, wrong) = CASES.split_at(CASES.find("#[distributed_lock(key = \"a:{look").unwrap());
     let header = CASES.split_at(CASES.find("#[distributed_lock").unwrap()).0;
-    scratch.library("moved", "2024", moved, "");
-    scratch.library("wrong", "2024", &format!("{header}{wrong}"), "");
-    let edits = scratch.edits("check");
+    let edits = [RUSTC.library(moved).edits(), RUSTC.library(&format!("{header}{wrong}")).edits()].concat();
     assert!(edits.len() >= 3, "the mistakes are no longer of the kind for which something is offered: {edits:?}");
     for (line, edited) in edits {
         let template = line.find(" = \"").map(|start| &line[start..]).unwrap_or_default();

@@ -1,0 +1,190 @@
+//! Runs rustc or Clippy on single files, and reads their diagnostics.
+//!
+//! The files are checked against the libraries that `cargo test` has built, so no dependency is compiled again.
+
+use std::collections::BTreeSet;
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+use std::{env, fmt, fs, thread};
+
+use serde_json::Value;
+
+/// The crates that the files may use.
+const CRATES: &[&str] =
+    &["distlock", "async_recursion", "async_trait", "redis", "rstest", "serde", "tempfile", "tokio", "tracing"];
+
+/// The flags that tell the compiler where those crates are.
+static EXTERNS: LazyLock<Vec<String>> = LazyLock::new(externs);
+
+/// A compiler with its flags.
+#[derive(Clone, Copy)]
+pub(crate) struct Compiler<'a> {
+    pub(crate) program: &'a str,
+    pub(crate) edition: &'a str,
+    pub(crate) flags: &'a str,
+}
+
+pub(crate) const RUSTC: Compiler<'_> = Compiler { program: "rustc", edition: "2024", flags: "" };
+
+/// A diagnostic of one place in the code: its file and line, the lint or the error's code, and the tokens there.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Finding {
+    pub(crate) file: String,
+    pub(crate) line: u64,
+    pub(crate) code: String,
+    pub(crate) tokens: String,
+}
+
+pub(crate) struct Diagnostics(Vec<Value>);
+
+impl Compiler<'_> {
+    /// Checks the code of a library.
+    pub(crate) fn library(self, code: &str) -> Diagnostics {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("lib.rs"), code).unwrap();
+        self.check(folder.path(), Path::new("lib.rs"), "lib")
+    }
+
+    /// Checks a program. The diagnostics name `file` as it is given, relative to `folder`.
+    pub(crate) fn program(self, folder: &Path, file: &Path) -> Diagnostics {
+        self.check(folder, file, "bin")
+    }
+
+    fn check(self, folder: &Path, file: &Path, crate_type: &str) -> Diagnostics {
+        let out = tempfile::tempdir().unwrap();
+        // The compiler beside cargo is the one that has built the libraries.
+        let mut compiler = Command::new(Path::new(env!("CARGO")).with_file_name(self.program));
+        compiler.current_dir(folder).arg(file).arg("--out-dir").arg(out.path());
+        compiler.args([
+            "--emit=metadata",
+            "--error-format=json",
+            "--edition",
+            self.edition,
+            "--crate-type",
+            crate_type,
+        ]);
+        compiler.args(&*EXTERNS).args(self.flags.split_whitespace()).env("CLIPPY_CONF_DIR", root());
+        let output = compiler.output().unwrap_or_else(|why| panic!("{} can't be started: {why}", self.program));
+        let text = String::from_utf8(output.stderr).unwrap();
+        let messages = json_lines(&text);
+        let is_explained =
+            messages.iter().any(|message| message["level"] == "error" && message["spans"][0].is_object());
+        assert!(output.status.success() || is_explained, "{} has failed on {}:\n{text}", self.program, file.display());
+        Diagnostics(messages)
+    }
+}
+
+impl Diagnostics {
+    pub(crate) fn findings(&self) -> BTreeSet<Finding> {
+        self.0.iter().flat_map(findings_of).collect()
+    }
+
+    /// Returns each line that the compiler offers to change, as it is and as it would be.
+    pub(crate) fn edits(&self) -> Vec<(String, String)> {
+        self.0.iter().flat_map(edits_of).collect()
+    }
+
+    /// Returns the text that a user sees, without the summary at its end.
+    pub(crate) fn rendered(&self) -> String {
+        let with_place = self.0.iter().filter(|message| message["spans"][0].is_object());
+        with_place.map(|message| message["rendered"].as_str().unwrap()).collect()
+    }
+}
+
+impl fmt::Debug for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let first_line = self.tokens.lines().next().unwrap_or_default();
+        write!(f, "\n    {}:{}: {} at `{first_line}`", self.file, self.line, self.code)
+    }
+}
+
+/// Returns the paths of the Rust files in `folder/subfolder`, relative to `folder`.
+pub(crate) fn programs(folder: &Path, subfolder: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder.join(subfolder)).unwrap();
+    let mut files: Vec<_> = entries.map(|entry| Path::new(subfolder).join(entry.unwrap().file_name())).collect();
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
+    files.sort();
+    assert!(!files.is_empty(), "there is no program in `{subfolder}`");
+    files
+}
+
+/// Runs `check` on each file, on all cores, and joins what it returns.
+pub(crate) fn check_each<T: Send>(files: &[PathBuf], check: impl Fn(&Path) -> Vec<T> + Sync) -> Vec<T> {
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let check_all = |files: &[PathBuf]| files.iter().flat_map(|file| check(file)).collect::<Vec<_>>();
+    thread::scope(|scope| {
+        let chunks = files.chunks(files.len().div_ceil(cores));
+        let threads: Vec<_> = chunks.map(|files| scope.spawn(|| check_all(files))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// Asks cargo for the libraries of this test with the default features.
+fn externs() -> Vec<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--test", "macro_parity", "--message-format=json"]).current_dir(root());
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let artifacts = json_lines(&String::from_utf8(output.stdout).unwrap());
+    let library = |name: &str| {
+        let is_library = |artifact: &&Value| artifact["target"]["name"] == name && artifact["filenames"].is_array();
+        let artifact = artifacts.iter().rfind(is_library).unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
+        PathBuf::from(artifact["filenames"][0].as_str().unwrap())
+    };
+    let mut flags: Vec<_> = CRATES.iter().map(|name| format!("--extern={name}={}", library(name).display())).collect();
+    flags.push(format!("-Ldependency={}", library("tokio").parent().unwrap().display()));
+    flags
+}
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("this isn't JSON:\n{text}"))).collect()
+}
+
+fn findings_of(message: &Value) -> Vec<Finding> {
+    let code = message["code"]["code"].as_str().or(message["message"].as_str()).unwrap();
+    let spans = message["spans"].as_array().unwrap();
+    let primary = spans.iter().filter(|span| span["is_primary"] == true);
+    let finding = |span: &Value| Finding {
+        file: span["file_name"].as_str().unwrap().rsplit('/').next().unwrap().to_owned(),
+        line: span["line_start"].as_u64().unwrap(),
+        code: code.to_owned(),
+        tokens: tokens(span),
+    };
+    primary.map(finding).collect()
+}
+
+fn edits_of(message: &Value) -> impl Iterator<Item = (String, String)> {
+    let children = message["children"].as_array().unwrap().iter();
+    let spans = children.flat_map(|child| child["spans"].as_array().unwrap());
+    spans.filter_map(|span| {
+        let text = span["suggested_replacement"].as_str()?;
+        let line = span["text"][0]["text"].as_str().unwrap();
+        let column = |name: &str| usize::try_from(span[name].as_u64().unwrap()).unwrap() - 1;
+        let (start, end) = (column("column_start"), column("column_end"));
+        Some((line.to_owned(), format!("{}{text}{}", &line[..start], &line[end..])))
+    })
+}
+
+fn tokens(span: &Value) -> String {
+    let lines = span["text"].as_array().unwrap().iter().map(|line| {
+        let letters = line["text"].as_str().unwrap().chars();
+        let place = |name: &str| usize::try_from(line[name].as_u64().unwrap()).unwrap() - 1;
+        let (start, end) = (place("highlight_start"), place("highlight_end"));
+        letters.skip(start).take(end - start).collect::<String>()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// The code without the attribute, with an empty line where it was.
+pub(crate) fn plain(code: &str) -> String {
+    let code = code.replace("use distlock::{LockError, distributed_lock};", "use distlock::LockError;");
+    let lines = code.lines().map(|line| if line.trim_start().starts_with("#[distributed_lock(") { "" } else { line });
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Returns the folder of the repository.
+pub(crate) fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}

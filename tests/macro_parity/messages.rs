@@ -1,0 +1,57 @@
+//! Each program in `tests/ui/fail` has one mistake, and the `.stderr` file beside it has the compiler's message.
+//!
+//! With `OVERWRITE=true`, the test rewrites those files.
+
+use std::fmt::Write;
+use std::{env, fs};
+
+use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
+
+#[test]
+fn every_mistake_is_explained_where_it_was_made() {
+    let folder = root().join("tests/ui");
+    let differences = check_each(&programs(&folder, "fail"), |file| {
+        let found = normalized(&Compiler { flags: "-A dead_code", ..RUSTC }.program(&folder, file).rendered());
+        assert!(found.lines().any(|line| line.starts_with("error")), "{} compiles:\n{found}", file.display());
+        let snapshot = folder.join(file).with_extension("stderr");
+        if env::var("OVERWRITE").is_ok_and(|value| value == "true") {
+            fs::write(&snapshot, &found).unwrap();
+        }
+        let expected = fs::read_to_string(&snapshot).unwrap_or_default();
+        if found == expected {
+            return Vec::new();
+        }
+        vec![format!("{} should have\n{expected}but has\n{found}", file.display())]
+    });
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Removes what changes with the machine or with distlock's code: its paths and line numbers, and so the width of the margin.
+fn normalized(rendered: &str) -> String {
+    let mut text = String::new();
+    let mut is_own_file = true;
+    for line in rendered.trim_end().lines() {
+        let rest = line.trim();
+        let (number, code) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+        if let Some((arrow @ ("-->" | ":::"), place)) = rest.split_once(' ') {
+            is_own_file = place.starts_with("fail/");
+            let place = if is_own_file { place } else { foreign_file(place) };
+            writeln!(text, "  {arrow} {place}")
+        } else if !number.is_empty() || code.starts_with(['|', '=']) {
+            writeln!(text, "{:>2} {}", if is_own_file { number } else { "" }, code.trim_start())
+        } else if line.starts_with(' ') {
+            writeln!(text, "     {rest}")
+        } else {
+            writeln!(text, "{line}")
+        }
+        .unwrap();
+    }
+    text
+}
+
+/// Turns `/home/me/distlock/src/lib.rs:12:3` into `src/lib.rs`.
+fn foreign_file(place: &str) -> &str {
+    let file = place.split_once(".rs:").map_or(place, |(stem, _)| &place[..stem.len() + ".rs".len()]);
+    let in_repository = file.strip_prefix(root().to_str().unwrap()).map(|file| file.trim_start_matches('/'));
+    in_repository.or_else(|| Some(file.split_once("/library/")?.1)).unwrap_or(file)
+}

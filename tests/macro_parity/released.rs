@@ -1,0 +1,54 @@
+//! Programs that were written for a released commit still compile. They come from the repository's history.
+//!
+//! `cargo-semver-checks` sees neither the arguments of the attributes nor the names that `distlock` re-exports.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use rstest::rstest;
+
+use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
+
+const LENIENT: Compiler<'_> = Compiler { flags: "--cap-lints allow", ..RUSTC };
+
+#[rstest]
+#[case("00f7c5b", "tests/ui/pass")]
+#[case("a0b90d8", "tests/exact/accepted")]
+#[case("8b0d06b", "tests/macro_parity/accepted")]
+#[case("8e9527a", "tests/macro_parity/accepted")]
+fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
+    let copy = tempfile::tempdir().unwrap();
+    let folder = copy.path();
+    let archive = folder.join("released.tar");
+    succeed(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()));
+    succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder));
+    fs::write(folder.join("examples/names.rs"), imports_of_reexports(&folder.join("src/lib.rs"))).unwrap();
+    let files = [programs(folder, "examples"), programs(folder, shapes)].concat();
+    let errors = check_each(&files, |file| vec![LENIENT.program(folder, file).rendered()]).concat();
+    assert!(errors.is_empty(), "{errors}");
+}
+
+/// Returns a program that imports from `distlock` each name that an old `lib.rs` has re-exported.
+fn imports_of_reexports(library: &Path) -> String {
+    let code = fs::read_to_string(library).unwrap();
+    let mut imports = Vec::new();
+    for statement in code.split("\npub use distlock_").skip(1) {
+        let (_, names) = statement.split_once(';').unwrap().0.split_once("::").unwrap();
+        // A renamed item is a hidden one, which only the macros use.
+        if !names.contains(" as ") {
+            imports.push(format!("use distlock::{names};\n"));
+        }
+    }
+    assert!(imports.len() > 1, "no re-exports were found in {}", library.display());
+    imports.concat() + "fn main() {}"
+}
+
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(
+        output.status.success(),
+        "{command:?} needs the whole history: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
