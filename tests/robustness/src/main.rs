@@ -2,7 +2,7 @@
 //! servers and links fail by a plan that is drawn from a seed. All that was done is written down with stamps of one clock, and then
 //! compared with what is promised: `check` says what that is.
 //!
-//! `cargo xtask robustness`, from the root; `-- --help` tells what can be set. A violation is printed as a short timeline, and drawn.
+//! `cargo xtask robustness`, from the root; `-- --help` tells what can be set. A violation is printed as a short timeline.
 //! With `--plant` the clients' store has a fault, and the run fails unless it is found.
 
 mod settings;

@@ -47,7 +47,7 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
                 report = one(settings, topology, seed, time * factor).await;
             }
         }
-        tell(settings, &report);
+        tell(&report);
         verdicts.push(report.verdict(settings.plant));
         println!("  {:.0} s in all", begin.elapsed().as_secs_f64());
     }
@@ -62,19 +62,14 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     if worst == Verdict::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Prints a report, with the first violations as timelines, and draws one.
-fn tell(settings: &Settings, report: &Report) {
+/// Prints a report, with the first violations as timelines.
+fn tell(report: &Report) {
     println!("{report}");
     for violation in report.checked.violations.iter().take(3) {
         println!("{}", timeline::told(violation, &report.checked));
     }
-    let Some(violation) = report.checked.violations.first() else { return };
-    let picture = settings.picture_of(report.topology);
-    match timeline::draw(violation, &report.checked, &picture) {
-        Ok(()) => {
-            println!("{} violations; the first is drawn in {}", report.checked.violations.len(), picture.display());
-        }
-        Err(why) => println!("the picture could not be drawn: {why}"),
+    if !report.checked.violations.is_empty() {
+        println!("{} violations", report.checked.violations.len());
     }
 }
 

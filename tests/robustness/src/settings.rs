@@ -26,10 +26,7 @@ pub(crate) struct Settings {
     /// A fault to put between the library and its store. The run then fails unless it is found.
     #[arg(long, value_enum)]
     pub(crate) plant: Option<Plant>,
-    /// Where pictures of violations are to be drawn. The topology is put into the name.
-    #[arg(long, default_value = "target/robustness.svg")]
-    pub(crate) picture: PathBuf,
-    /// Keeps what was written down in this folder. Without it that is kept only of a run that fails, beside the picture.
+    /// Keeps the journal and the logs in this folder. Without it, only a failed run keeps them, in `target/robustness.failed`.
     #[arg(long)]
     pub(crate) keep: Option<PathBuf>,
 }
@@ -137,15 +134,9 @@ impl Topology {
 }
 
 impl Settings {
-    /// Where the picture of one topology is drawn.
-    pub(crate) fn picture_of(&self, topology: Topology) -> PathBuf {
-        let stem = self.picture.file_stem().unwrap_or_default().to_string_lossy();
-        self.picture.with_file_name(format!("{stem}-{}.svg", topology.name()))
-    }
-
     /// Where the journal of a run is kept, if it is.
     pub(crate) fn keeps(&self, is_good: bool) -> Option<PathBuf> {
-        let of_failed = || (!is_good && self.plant.is_none()).then(|| self.picture.with_extension("failed"));
+        let of_failed = || (!is_good && self.plant.is_none()).then(|| "target/robustness.failed".into());
         self.keep.clone().or_else(of_failed)
     }
 
@@ -182,10 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn each_topology_has_its_picture_and_what_failed_is_kept_beside_it() {
-        let settings = parsed(&["--picture", "some/where.svg"]).expect("a folder");
-        assert_eq!(settings.picture_of(Topology::Redlock), PathBuf::from("some/where-redlock.svg"));
-        assert_eq!((settings.keeps(true), settings.keeps(false)), (None, Some("some/where.failed".into())));
+    fn only_a_failed_run_is_kept() {
+        let settings = parsed(&[]).expect("the defaults");
+        assert_eq!((settings.keeps(true), settings.keeps(false)), (None, Some("target/robustness.failed".into())));
         let planted = parsed(&["--plant", "short-lease"]).expect("a fault");
         assert_eq!(planted.keeps(false), None);
     }
