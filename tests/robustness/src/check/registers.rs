@@ -4,8 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
-
 use super::{Promise, Violation};
 use crate::history::{Event, What};
 
@@ -30,10 +28,14 @@ enum Answered {
     Was(u64),
 }
 
-impl SequentialSpec for Register {
-    type Op = Asked;
-    type Ret = Answered;
+/// A write or a read. Its times are positions in the journal.
+struct Operation {
+    sent: usize,
+    asked: Asked,
+    answer: Option<(usize, Answered)>,
+}
 
+impl Register {
     fn invoke(&mut self, asked: &Asked) -> Answered {
         match *asked {
             Asked::Write { fence, .. } if fence < self.fence => Answered::Wrote(false),
@@ -45,19 +47,28 @@ impl SequentialSpec for Register {
         }
     }
 
-    fn is_valid_step(&mut self, asked: &Asked, answered: &Answered) -> bool {
-        *answered == Answered::Outdone || self.invoke(asked) == *answered
+    /// Runs an operation, and returns whether its answer fits.
+    fn apply(&mut self, operation: &Operation) -> bool {
+        match &operation.answer {
+            Some((_, Answered::Outdone)) => true,
+            Some((_, answered)) => self.invoke(&operation.asked) == *answered,
+            None => {
+                self.invoke(&operation.asked);
+                true
+            }
+        }
     }
 }
 
 /// Checks each register for itself, and the tokens of each key. Returns how many writes and reads there were, and what is wrong.
 pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
-    let mut testers: BTreeMap<&str, (LinearizabilityTester<usize, Register>, u64)> = BTreeMap::new();
+    // By register: its operations, and the stamp of the first.
+    let mut histories: BTreeMap<&str, (Vec<Operation>, u64)> = BTreeMap::new();
     // By worker: what it has asked, and as whom.
     let mut asking: BTreeMap<&str, Asking<'_>> = BTreeMap::new();
     let mut tokens = Tokens::default();
     let (mut count, mut violations) = (0, Vec::new());
-    for event in events {
+    for (position, event) in events.iter().enumerate() {
         let (register, asked) = match &event.what {
             What::Write { register, fence, value } => {
                 tokens.asked(register, *fence);
@@ -67,22 +78,22 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
             What::Wrote(_) | What::Was(_) => {
                 let Some(asking) = asking.remove(&*event.who) else { continue };
                 violations.extend(tokens.answered(event, &asking));
-                if let Some((tester, _)) = testers.get_mut(asking.register) {
-                    tester.on_return(asking.number, tokens.answer(event, &asking)).expect("it has asked");
+                if let Some((history, _)) = histories.get_mut(asking.register) {
+                    history[asking.number].answer = Some((position, tokens.answer(event, &asking)));
                 }
                 continue;
             }
             _ => continue,
         };
-        // Each asks as somebody new: a body that was stopped hears no answer, and its worker goes on.
-        let (tester, _) = testers.entry(register).or_insert_with(|| (LinearizabilityTester::default(), event.at));
+        let (history, _) = histories.entry(register).or_insert((Vec::new(), event.at));
         let fence = if let Asked::Write { fence, .. } = asked { fence } else { 0 };
         let taken = tokens.taken.get(key_of(register)).copied().unwrap_or_default();
-        asking.insert(&event.who, Asking { register, number: count, fence, taken });
-        tester.on_invoke(count, asked).expect("nobody has asked under this number");
+        asking.insert(&event.who, Asking { register, number: history.len(), fence, taken });
+        history.push(Operation { sent: position, asked, answer: None });
         count += 1;
     }
-    let unserializable = testers.iter().filter(|(_, (tester, _))| !tester.is_consistent());
+    let unserializable =
+        histories.iter().filter(|(_, (history, _))| !is_linearizable(&Register::default(), &Vec::from_iter(history)));
     violations.extend(unserializable.map(|(register, (_, at))| Violation {
         promise: Promise::Registers,
         what: format!("what was written to the register `{register}` is not linearizable"),
@@ -90,6 +101,22 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
         at: *at,
     }));
     (count, violations)
+}
+
+/// Searches for a valid order of operations, which are sorted by `sent` (Wing and Gong's algorithm). An operation may come first if
+/// no other was answered before it was sent. One without an answer may also be left out.
+fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
+    let answers = operations.iter().filter_map(|operation| operation.answer.as_ref());
+    let Some(first_answer) = answers.map(|(position, _)| *position).min() else { return true };
+    for (index, first) in operations.iter().enumerate().take_while(|(_, operation)| operation.sent < first_answer) {
+        let mut register = register.clone();
+        if register.apply(first)
+            && is_linearizable(&register, &[&operations[..index], &operations[index + 1..]].concat())
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// A write or a read that has no answer yet.
@@ -174,6 +201,13 @@ mod tests {
         assert!(is_wrong(
             "1 a write k@1 5 10\n2 a wrote 1\n3 a write k@1 6 12\n4 a wrote 1\n5 b read k@1\n6 b was 10\n"
         ));
+    }
+
+    #[test]
+    fn concurrent_operations_take_any_one_order() {
+        let writes = "1 a write k@1 5 10\n2 b write k@1 5 11\n3 a wrote 1\n4 b wrote 1\n5 c read k@1\n6 c was 10\n";
+        assert!(!is_wrong(writes));
+        assert!(is_wrong(&format!("{writes}7 c read k@1\n8 c was 11\n")));
     }
 
     #[test]
