@@ -3,16 +3,16 @@
 mod memory;
 mod file;
 mod redis;
-#[cfg(feature = "all-stores")]
-mod postgres;
-#[cfg(feature = "all-stores")]
-mod mysql;
-#[cfg(feature = "all-stores")]
-mod etcd;
-#[cfg(feature = "all-stores")]
-mod zookeeper;
-#[cfg(feature = "all-stores")]
-mod kubernetes;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
+#[cfg(feature = "mysql")]
+pub(crate) mod mysql;
+#[cfg(feature = "etcd")]
+pub(crate) mod etcd;
+#[cfg(feature = "zookeeper")]
+pub(crate) mod zookeeper;
+#[cfg(feature = "kubernetes")]
+pub(crate) mod kubernetes;
 
 use async_trait::async_trait;
 use distlock::LockManagerBuilder;
@@ -23,8 +23,6 @@ use harness::server::free_port;
 pub(crate) use self::file::Files;
 pub(crate) use self::memory::Memory;
 pub(crate) use self::redis::Redis;
-#[cfg(feature = "all-stores")]
-pub(crate) use self::{etcd::Etcd, kubernetes::Kubernetes, mysql::Mysql, postgres::Postgres, zookeeper::ZooKeeper};
 use crate::context::connect_to;
 
 /// What a store may have, and a test may need.

@@ -36,29 +36,41 @@ use crate::suite::Test;
 const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
 
 fn stores() -> Vec<Store> {
-    let stores = [
+    let mut stores = vec![
         Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| Memory::default()),
         Store::new("file", &[Queue, Shared, Fencing, Results, Url], async |_| Files(Folder::new())),
         Store::redis("redis", ALL, Options::default()),
     ];
-    #[cfg(feature = "all-stores")]
-    let stores = stores.into_iter().chain([
-        Store::new("sentinel", ALL, Redis::sentinel).variant_of("redis"),
-        Store::new("cluster", ALL, Redis::cluster).variant_of("redis"),
-        Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant_of("redis"),
-        Store::redis("valkey", ALL, Options::default().valkey()).variant_of("redis"),
-        Store::redis("redis8", ALL, Options::default().redis_8()).variant_of("redis"),
-        Store::new("postgres", ALL, fixture::Postgres::single),
-        Store::new("pgbouncer", ALL, fixture::Postgres::pooled).variant_of("postgres"),
-        Store::new("mysql", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Mysql::start),
-        Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::Etcd::start),
-        Store::new("zookeeper", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::ZooKeeper::start),
-        Store {
-            is_missing: harness::kubernetes::is_missing(),
-            ..Store::new("kubernetes", &[Fencing, Servers, Url], fixture::Kubernetes::start)
-        },
+    if cfg!(feature = "redis") {
+        stores.extend([
+            Store::new("sentinel", ALL, Redis::sentinel).variant_of("redis"),
+            Store::new("cluster", ALL, Redis::cluster).variant_of("redis"),
+            Store::new("redlock", &[Fencing, Servers, Url], Redis::redlock).variant_of("redis"),
+            Store::redis("valkey", ALL, Options::default().valkey()).variant_of("redis"),
+            Store::redis("redis8", ALL, Options::default().redis_8()).variant_of("redis"),
+        ]);
+    }
+    #[cfg(feature = "postgres")]
+    stores.extend([
+        Store::new("postgres", ALL, fixture::postgres::Postgres::single),
+        Store::new("pgbouncer", ALL, fixture::postgres::Postgres::pooled).variant_of("postgres"),
     ]);
-    stores.into_iter().collect()
+    #[cfg(feature = "mysql")]
+    stores.push(Store::new("mysql", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::mysql::Mysql::start));
+    #[cfg(feature = "etcd")]
+    stores.push(Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::etcd::Etcd::start));
+    #[cfg(feature = "zookeeper")]
+    stores.push(Store::new(
+        "zookeeper",
+        &[Queue, Shared, Fencing, Results, Servers, Url],
+        fixture::zookeeper::ZooKeeper::start,
+    ));
+    #[cfg(feature = "kubernetes")]
+    stores.push(Store {
+        is_missing: harness::kubernetes::is_missing(),
+        ..Store::new("kubernetes", &[Fencing, Servers, Url], fixture::kubernetes::Kubernetes::start)
+    });
+    stores
 }
 
 /// With `BEHAVIOR_SAMPLE=true`, a variant of a store runs only these tests: each kind of request, an outage and a restart.
@@ -76,6 +88,7 @@ const SAMPLE: &[&str] = &[
     "outages::restart_keeps_locks_and_tokens",
     "status::holders_and_waiters",
     "revoke::frees_nothing_by_itself",
+    #[cfg(feature = "all-stores")]
     "command::migrate_and_doctor",
 ];
 
@@ -97,7 +110,10 @@ fn main() -> ExitCode {
     // A filter can't select a store together with its variants.
     if let Ok(family) = std::env::var("BEHAVIOR_STORE") {
         stores.retain(|store| store.family == family);
-        assert!(!stores.is_empty(), "`BEHAVIOR_STORE` names no store of this build");
+        assert!(
+            !stores.is_empty(),
+            "this build has no store `{family}`; if that is a store, add `--features {family}`"
+        );
     }
     let trials = schedule(stores);
     // The build comes first, because it may take longer than a test's timeout.
@@ -175,7 +191,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = test.path.replace("behavior::suite", self.name);
-        let is_required = cfg!(feature = "all-stores") && is_set("CI");
+        // A build without features needs no server. A feature asks for its servers.
+        let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored =
             self.is_missing && !is_required || !test.needs.iter().all(|need| self.capabilities.contains(need));
         // The thread's name tells whose panic is in the output.

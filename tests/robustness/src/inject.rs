@@ -14,9 +14,9 @@ use crate::clients::Clients;
 use crate::history::nanos;
 use crate::loss::{Ahead, Broken, CLIENTS, Loss, POSTGRES, SAVED, SERVER, STEP, STEP_OF_ONE};
 use crate::plan::{Fault, FaultKind};
+use crate::rights;
 use crate::settings::Topology;
 use crate::world::World;
-use crate::{mysql, postgres, rights};
 
 /// The faults of clients and of their ways to the servers.
 pub(crate) async fn break_clients(world: &World, clients: &mut Clients, faults: &[Fault], until: Instant) -> usize {
@@ -60,9 +60,10 @@ async fn of_client(world: &World, clients: &mut Clients, fault: &Fault) -> Strin
         }
         FaultKind::Kill => clients.replace(world, fault.victim).await,
         FaultKind::StepClient(seconds) => {
-            client.clock.jump_to(seconds);
+            let clock = client.clock.as_ref().expect("a run with clock faults has clocks");
+            clock.jump_to(seconds);
             sleep(fault.lasts).await;
-            client.clock.jump_to(0);
+            clock.jump_to(0);
         }
         kind => {
             let is_shared = client.links.is_empty();
@@ -121,20 +122,14 @@ fn slow(links: &[Proxy], millis: u64) {
 pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instant) -> usize {
     one_by_one(world, faults, until, async |fault| {
         of_server(world, fault).await;
-        if world.postgres().is_some() { POSTGRES.to_owned() } else { SERVER.to_owned() }
+        if world.topology == Topology::Postgres { POSTGRES.to_owned() } else { SERVER.to_owned() }
     })
     .await
 }
 
 async fn of_server(world: &World, fault: &Fault) {
-    if let Some(server) = world.postgres() {
-        return postgres::strike(world, server, fault).await;
-    }
-    if let Some(server) = world.mysql() {
-        return mysql::strike(server, fault).await;
-    }
-    if let Some(servers) = world.consensus() {
-        return servers.strike(fault).await;
+    if let Some(backend) = world.backend() {
+        return backend.strike(world, fault).await;
     }
     let primaries = world.primaries().await;
     let Some(server) = primaries.get(fault.victim % primaries.len().max(1)) else { return };

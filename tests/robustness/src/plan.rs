@@ -6,8 +6,8 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use crate::client::TTL;
+use crate::rights;
 use crate::settings::Topology;
-use crate::{postgres, rights};
 
 /// Two rows of faults, which go on at the same time.
 #[derive(Clone, Debug)]
@@ -124,6 +124,13 @@ impl Plan {
         let of_servers = (0..many).map(|_| of_server(&mut random, topology)).collect();
         Plan { of_clients, of_servers }
     }
+
+    /// Removes the faults that need libfaketime. The next fault takes the place of each.
+    pub(crate) fn remove_clock_faults(&mut self) {
+        for faults in [&mut self.of_clients, &mut self.of_servers] {
+            faults.retain(|fault| !matches!(fault.kind, FaultKind::StepClient(_) | FaultKind::StepServer(_)));
+        }
+    }
 }
 
 fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
@@ -149,7 +156,7 @@ fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
 }
 
 fn of_server(random: &mut Rng, topology: Topology) -> Fault {
-    let rights: &[&str] = if topology == Topology::Postgres { &postgres::TAKEN } else { &rights::TAKEN };
+    let rights: &[&str] = if topology == Topology::Postgres { &rights::TAKEN_ON_POSTGRES } else { &rights::TAKEN };
     let forbidden = FaultKind::Forbid(rights[random.usize(..rights.len())]);
     let harmless: &[FaultKind] = match topology {
         Topology::Postgres => &[FaultKind::LockTable, FaultKind::Disconnect, FaultKind::Vacuum, forbidden],

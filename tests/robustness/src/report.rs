@@ -14,6 +14,7 @@ pub(crate) struct Report {
     pub(crate) seed: u64,
     /// How many replicas had to confirm a lock.
     pub(crate) acks: u32,
+    pub(crate) has_clock_faults: bool,
     pub(crate) faults: usize,
     pub(crate) checked: Checked,
     /// What was wrong in the end: locks that were not free, and what was left.
@@ -138,6 +139,9 @@ impl fmt::Display for Report {
                 coverage.missing().join(", ")
             )?;
         }
+        if !self.has_clock_faults {
+            write!(f, "\nNOTE {}: clock faults were left out", self.topology.name())?;
+        }
         for leftover in &self.leftovers {
             write!(f, "\n  IN THE END: {leftover}")?;
         }
@@ -153,7 +157,8 @@ mod tests {
     fn verdict(journal: &str, holders: &str, leftovers: &[&str], plant: Option<Plant>) -> Verdict {
         let leftovers = leftovers.iter().map(|what| (*what).to_owned()).collect();
         let checked = check(journal, holders);
-        Report { topology: Topology::Single, seed: 1, acks: 0, faults: 3, checked, leftovers }.verdict(plant)
+        Report { topology: Topology::Single, seed: 1, acks: 0, has_clock_faults: true, faults: 3, checked, leftovers }
+            .verdict(plant)
     }
 
     #[test]
@@ -178,7 +183,15 @@ mod tests {
         }
         let holders: Vec<_> = (0..20).map(|key| format!("1 start 7.1/{key} x {key}")).collect();
         let checked = Checked { operations: 20, ..check(&journal.join("\n"), &holders.join("\n")) };
-        Report { topology: Topology::Redlock, seed: 1, acks: 0, faults: 3, checked, leftovers: Vec::new() }
+        Report {
+            topology: Topology::Redlock,
+            seed: 1,
+            acks: 0,
+            has_clock_faults: true,
+            faults: 3,
+            checked,
+            leftovers: Vec::new(),
+        }
     }
 
     #[test]

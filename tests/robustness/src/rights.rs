@@ -27,6 +27,18 @@ pub(crate) const TAKEN: [&str; 12] = [
     "off",
 ];
 
+/// What is taken away on PostgreSQL: requests fail at once, or in the middle, or nobody can connect.
+pub(crate) const TAKEN_ON_POSTGRES: [&str; 8] = [
+    "SELECT ON distlock_locks",
+    "INSERT ON distlock_locks",
+    "UPDATE ON distlock_locks",
+    "INSERT ON distlock_callers",
+    "DELETE ON distlock_callers",
+    "SELECT ON distlock_results",
+    "USAGE ON SCHEMA public",
+    "CONNECT ON DATABASE postgres",
+];
+
 /// The user as the documentation has it, word for word: with no right more than it says.
 pub(crate) fn rules(topology: Topology) -> &'static str {
     let special = match topology {

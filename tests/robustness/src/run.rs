@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use distlock::LockManager;
 use tokio::task::JoinSet;
 
+use crate::backend::Backend;
 use crate::check::check;
 use crate::client::TTL;
 use crate::client::calls::KEYS;
@@ -76,8 +77,11 @@ fn tell(report: &Report) {
 async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
     let folder = tempfile::Builder::new().prefix("distlock-robustness-").tempdir().expect("a folder");
     std::fs::create_dir(folder.path().join("effects")).expect("a folder");
-    let world = World::start(topology, folder.path(), seed).await;
-    let plan = Plan::of(seed, topology, settings.clients, time);
+    let world = World::start(topology, folder.path(), seed, !settings.no_clock_faults).await;
+    let mut plan = Plan::of(seed, topology, settings.clients, time);
+    if settings.no_clock_faults {
+        plan.remove_clock_faults();
+    }
     let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
     let until = Instant::now() + time;
     let broken = async {
@@ -102,7 +106,15 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
     let checked = check(&read("journal"), &read("holders"));
-    let report = Report { topology, seed, acks: world.acks, faults: of_clients + of_servers, checked, leftovers };
+    let report = Report {
+        topology,
+        seed,
+        acks: world.acks,
+        has_clock_faults: world.has_clock_faults,
+        faults: of_clients + of_servers,
+        checked,
+        leftovers,
+    };
     if let Some(keep) = settings.keeps(report.verdict(None) != Verdict::Broken) {
         copy(folder.path(), &keep, &world);
         println!("what was written down is kept in {}", keep.display());
@@ -196,11 +208,8 @@ fn copy(from: &Path, to: &Path, world: &World) {
     for server in world.servers() {
         let _ = std::fs::write(to(&format!("server-{}", server.announced())), server.log());
     }
-    if let Some(server) = world.postgres() {
-        let _ = std::fs::write(to(&format!("server-{}", server.address())), server.log());
-    }
-    for (number, member) in world.consensus().iter().flat_map(|servers| servers.quorum().members.iter().enumerate()) {
-        let _ = std::fs::write(to(&format!("member-{number}")), member.log());
+    for (number, log) in world.backend().map(Backend::logs).unwrap_or_default().iter().enumerate() {
+        let _ = std::fs::write(to(&format!("server-{number}")), log);
     }
     for sentinel in world.sentinels() {
         let _ = std::fs::write(to(&format!("sentinel-{}", sentinel.address())), sentinel.log());

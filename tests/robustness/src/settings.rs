@@ -17,12 +17,15 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` has each for its part of the time.
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with five tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
+    /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
+    #[arg(long)]
+    pub(crate) no_clock_faults: bool,
     /// A fault to put between the library and its store. The run then fails unless it is found.
     #[arg(long, value_enum)]
     pub(crate) plant: Option<Plant>,
@@ -50,7 +53,14 @@ enum Choice {
 }
 
 fn choice(text: &str) -> Result<Choice, String> {
-    if text == "all" { Ok(Choice::All) } else { Topology::from_str(text, true).map(Choice::One) }
+    if text == "all" {
+        return Ok(Choice::All);
+    }
+    let topology = Topology::from_str(text, true)?;
+    if !topology.is_built() {
+        return Err(format!("this build lacks that store; build with `--features {}`", topology.name()));
+    }
+    Ok(Choice::One(topology))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -123,6 +133,18 @@ impl Topology {
         }
     }
 
+    /// Whether this build has the store. A store's Cargo feature has the name of its topology.
+    pub(crate) fn is_built(self) -> bool {
+        let features = [
+            (Topology::Postgres, cfg!(feature = "postgres")),
+            (Topology::Mysql, cfg!(feature = "mysql")),
+            (Topology::Etcd, cfg!(feature = "etcd")),
+            (Topology::Zookeeper, cfg!(feature = "zookeeper")),
+            (Topology::Kubernetes, cfg!(feature = "kubernetes")),
+        ];
+        !features.contains(&(self, false))
+    }
+
     pub(crate) fn has_only_exclusive_locks(self) -> bool {
         matches!(self, Topology::Redlock | Topology::Kubernetes)
     }
@@ -146,7 +168,7 @@ impl Settings {
             Choice::One(topology) => vec![topology],
             // What is planted is found on one server, if anywhere.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
-            Choice::All => Topology::value_variants().to_vec(),
+            Choice::All => Topology::value_variants().iter().copied().filter(|topology| topology.is_built()).collect(),
         };
         let each = Duration::from_secs_f64(self.minutes * 60.0) / u32::try_from(topologies.len()).unwrap_or(1);
         topologies.into_iter().map(|topology| (topology, each)).collect()
@@ -170,6 +192,13 @@ mod tests {
             assert!(parsed(&[&format!("--clients={wrong}")]).is_none(), "{wrong}");
         }
         assert!(parsed(&["--minutes", "0.7", "--clients", "3"]).is_some());
+    }
+
+    #[test]
+    fn a_topology_needs_its_feature() {
+        let refusal = choice("etcd").err();
+        assert_eq!(refusal.is_some_and(|text| text.contains("--features etcd")), !cfg!(feature = "etcd"));
+        assert!(choice("cluster").is_ok() && choice("file").is_ok());
     }
 
     #[test]

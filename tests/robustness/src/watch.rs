@@ -6,7 +6,6 @@ use distlock::{LockError, LockManager};
 use harness::holders::now;
 use redis::cmd;
 use tokio::time::sleep;
-use tokio_postgres::{NoTls, Row};
 
 use crate::client::TTL;
 use crate::history::nanos;
@@ -45,14 +44,14 @@ const LOOK: &str = "
 ";
 
 /// A name on the server, its expiry in milliseconds, and what it has.
-type Entry = (String, i64, Vec<String>);
+pub(crate) type Entry = (String, i64, Vec<String>);
 
 /// Never ends. A single server is read directly: that gives a snapshot with all its names, and doesn't rely on distlock.
 pub(crate) async fn watch(world: &World) {
     loop {
         // The connection ends with the server.
-        if let Some(server) = world.postgres() {
-            let _ = look_into_postgres(world, &server.url()).await;
+        if let Some(backend) = world.backend() {
+            backend.watch(world).await;
         } else if world.topology == Topology::Single {
             let _ = look_into_redis(world, &world.url(&[])).await;
         } else {
@@ -62,7 +61,7 @@ pub(crate) async fn watch(world: &World) {
     }
 }
 
-async fn list_locks(world: &World) -> Result<(), LockError> {
+pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
     let manager = LockManager::builder().url(world.url(&[])).ttl(TTL).build().await?;
     loop {
         let sent = now();
@@ -97,21 +96,8 @@ async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
     }
 }
 
-async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    // It ends with the client.
-    tokio::spawn(connection);
-    let look = client.prepare("SELECT name, millis, value FROM stands").await?;
-    loop {
-        let sent = now();
-        let rows = client.query(&look, &[]).await?;
-        let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
-        note(world, sent, 0, &rows.iter().map(entry).collect::<Vec<Entry>>());
-        sleep(PAUSE).await;
-    }
-}
-
-fn note(world: &World, sent: u64, time: i64, entries: &[Entry]) {
+/// Journals a snapshot of the store, which was requested at `sent`.
+pub(crate) fn note(world: &World, sent: u64, time: i64, entries: &[Entry]) {
     // The server has looked before this, so a lock ends no later than is counted from now.
     let now = now();
     let lines = entries.iter().flat_map(|entry| lines(entry, time, now));

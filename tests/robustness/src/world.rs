@@ -5,21 +5,18 @@ use std::time::Duration;
 
 use harness::cluster::Cluster;
 use harness::eventually::within;
-use harness::folder::Folder;
-use harness::mysql::Mysql;
-use harness::postgres::Postgres;
 use harness::proxy::Proxy;
 use harness::sentinel::{Guarded, Passwords, SERVICE, Sentinel};
 use harness::server::{Server, free_port};
 use redis::cmd;
 use tokio::time::sleep;
 
+use crate::backend::{self, Backend};
 use crate::client::calls::{KEYS, current_order};
-use crate::consensus::Consensus;
 use crate::journal::Journal;
 use crate::loss::CONFIRMED_FAILOVER;
+use crate::rights;
 use crate::settings::Topology;
-use crate::{mysql, postgres, rights};
 
 /// After a fault, servers that agree again on who does what: sentinels look at a server that is not what they take it for for up to
 /// half a minute.
@@ -44,6 +41,8 @@ pub(crate) struct World {
     shared: Vec<Proxy>,
     /// How many replicas have to confirm a lock: a part of the seed.
     pub(crate) acks: u32,
+    /// Whether servers and clients have clocks that can be set.
+    pub(crate) has_clock_faults: bool,
     servers: Servers,
 }
 
@@ -51,15 +50,13 @@ enum Servers {
     Plain(Vec<Server>),
     Guarded(Guarded),
     Cluster(Cluster),
-    Postgres(Postgres),
-    Mysql(Mysql),
-    Consensus(Box<Consensus>),
-    Folder(Folder),
+    Other(Box<dyn Backend>),
 }
 
 impl World {
-    pub(crate) async fn start(topology: Topology, folder: &Path, seed: u64) -> World {
-        let options = Server::options().user(rights::rules(topology)).own_clock();
+    pub(crate) async fn start(topology: Topology, folder: &Path, seed: u64, has_clock_faults: bool) -> World {
+        let options = Server::options().user(rights::rules(topology));
+        let options = if has_clock_faults { options.own_clock() } else { options };
         let mut acks = 0;
         let servers = match topology {
             Topology::Single | Topology::Redlock => {
@@ -80,15 +77,18 @@ impl World {
                 let options = options.linked().directive("cluster-node-timeout", "2000");
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
-            Topology::File => Servers::Folder(Folder::new()),
-            Topology::Postgres => Servers::Postgres(postgres::start().await),
-            Topology::Mysql => Servers::Mysql(mysql::start().await),
-            Topology::Etcd | Topology::Zookeeper | Topology::Kubernetes => {
-                Servers::Consensus(Box::new(Consensus::start(topology).await))
-            }
+            _ => Servers::Other(backend::start(topology, has_clock_faults).await),
         };
         let journal = Journal::open(&folder.join("journal"));
-        let mut world = World { topology, journal, store: Server::start().await, shared: Vec::new(), acks, servers };
+        let mut world = World {
+            topology,
+            journal,
+            store: Server::start().await,
+            shared: Vec::new(),
+            acks,
+            has_clock_faults,
+            servers,
+        };
         let links = world.servers().iter().filter_map(Server::link);
         world.shared = links.map(|link| link.split(rights::USER)).collect();
         world
@@ -97,11 +97,7 @@ impl World {
     /// Why something may be forgotten when a primary is replaced.
     pub(crate) fn failover(&self) -> &'static str {
         let replicas = match &self.servers {
-            Servers::Plain(_)
-            | Servers::Postgres(_)
-            | Servers::Mysql(_)
-            | Servers::Consensus(_)
-            | Servers::Folder(_) => 0,
+            Servers::Plain(_) | Servers::Other(_) => 0,
             Servers::Guarded(guarded) => guarded.servers.len() - 1,
             Servers::Cluster(_) => 1,
         };
@@ -119,17 +115,9 @@ impl World {
         }
     }
 
-    /// The PostgreSQL with the locks, if there is one.
-    pub(crate) fn postgres(&self) -> Option<&Postgres> {
-        if let Servers::Postgres(server) = &self.servers { Some(server) } else { None }
-    }
-
-    pub(crate) fn mysql(&self) -> Option<&Mysql> {
-        if let Servers::Mysql(server) = &self.servers { Some(server) } else { None }
-    }
-
-    pub(crate) fn consensus(&self) -> Option<&Consensus> {
-        if let Servers::Consensus(servers) = &self.servers { Some(servers) } else { None }
+    /// The store, unless it is Redis.
+    pub(crate) fn backend(&self) -> Option<&dyn Backend> {
+        if let Servers::Other(backend) = &self.servers { Some(&**backend) } else { None }
     }
 
     /// All Redis servers with locks.
@@ -138,7 +126,7 @@ impl World {
             Servers::Plain(servers) => servers,
             Servers::Guarded(guarded) => &guarded.servers,
             Servers::Cluster(cluster) => &cluster.nodes,
-            Servers::Postgres(_) | Servers::Mysql(_) | Servers::Consensus(_) | Servers::Folder(_) => &[],
+            Servers::Other(_) => &[],
         }
     }
 
@@ -156,10 +144,12 @@ impl World {
                     links.push(Proxy::start(server).await);
                 }
             }
-            Servers::Postgres(server) => links.push(Proxy::before_postgres(server).await),
-            Servers::Mysql(server) => links.push(Proxy::start_before(server.address(), free_port()).await),
-            Servers::Consensus(servers) => links = servers.links().await,
-            Servers::Guarded(_) | Servers::Cluster(_) | Servers::Folder(_) => {}
+            Servers::Other(backend) => {
+                for address in backend.addresses() {
+                    links.push(Proxy::start_before(address, free_port()).await);
+                }
+            }
+            Servers::Guarded(_) | Servers::Cluster(_) => {}
         }
         links
     }
@@ -179,12 +169,11 @@ impl World {
                 let hosts: Vec<_> = self.servers().iter().map(Server::announced).collect();
                 format!("redis-cluster://{}", hosts.join(","))
             }
-            Servers::Postgres(server) => links.first().map_or_else(|| server.url(), Proxy::url),
-            Servers::Mysql(server) => {
-                server.url_at(&links.first().map_or_else(|| server.address(), Proxy::address)) + "?ssl-mode=disabled"
+            Servers::Other(backend) => {
+                let hosts =
+                    if links.is_empty() { backend.addresses() } else { links.iter().map(Proxy::address).collect() };
+                backend.url(&hosts.join(","))
             }
-            Servers::Consensus(servers) => servers.url(links),
-            Servers::Folder(folder) => folder.url(),
         }
     }
 
@@ -241,11 +230,7 @@ impl World {
     /// Has another server take the place of a primary, by command.
     pub(crate) async fn fail_over(&self, primary: &Server, victim: usize) {
         match &self.servers {
-            Servers::Plain(_)
-            | Servers::Postgres(_)
-            | Servers::Mysql(_)
-            | Servers::Consensus(_)
-            | Servers::Folder(_) => {}
+            Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
                 // It refuses while one is under way, or where it knows of no sound replica.
@@ -287,11 +272,7 @@ impl World {
     /// Cuts a primary off from its replicas, and from sentinels or other nodes, and not from clients; or mends that.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
-            Servers::Plain(_)
-            | Servers::Postgres(_)
-            | Servers::Mysql(_)
-            | Servers::Consensus(_)
-            | Servers::Folder(_) => {}
+            Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(_) => {
                 let change = if is_cut_off { Proxy::blackhole } else { Proxy::pass };
                 primary.link().into_iter().for_each(change);
@@ -345,11 +326,7 @@ impl World {
     /// Waits until there are as many primaries as there are to be, and everybody knows them.
     pub(crate) async fn settles(&self) {
         match &self.servers {
-            Servers::Plain(_)
-            | Servers::Postgres(_)
-            | Servers::Mysql(_)
-            | Servers::Consensus(_)
-            | Servers::Folder(_) => {}
+            Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
                 let settled = || async {
                     let primaries = self.primaries().await;
@@ -387,18 +364,9 @@ impl World {
             for server in self.servers() {
                 left.extend(server.keys().await);
             }
-            if let Some(server) = self.postgres() {
-                left.extend(server.query("SELECT name FROM stands").await.into_iter().flatten().flatten());
+            if let Some(backend) = self.backend() {
+                left.extend(backend.entries().await);
             }
-            if let Some(servers) = self.consensus() {
-                left.extend(servers.nodes().await);
-            }
-            let entries = match &self.servers {
-                Servers::Folder(folder) => folder.entries(""),
-                Servers::Mysql(server) => server.entries("").await,
-                _ => Vec::new(),
-            };
-            left.extend(entries.into_iter().filter(|(_, kind)| ["holds", "waits"].contains(kind)).map(|(key, _)| key));
             // The last fencing tokens, the saved results and the tokens of those who have left are kept for longer.
             left.retain(|name| ![":fence", ":result", ":left"].iter().any(|kept| name.ends_with(kept)));
             left

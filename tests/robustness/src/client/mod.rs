@@ -88,6 +88,7 @@ pub(crate) fn play(arguments: &[String]) {
     // The first runtime opens files for signals that stay open as long as the process lives.
     drop(runtime());
     // So does the reactor of the ZooKeeper client, which also has a thread.
+    #[cfg(feature = "zookeeper")]
     if orders.locks.starts_with("zookeeper") {
         drop(async_io::Async::<std::os::unix::net::UnixStream>::pair());
     }

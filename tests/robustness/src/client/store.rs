@@ -9,7 +9,7 @@ use distlock::store::{
     Shard, Store, StoreError, Unsupported,
 };
 use harness::holders::now;
-use harness::{inspect, postgres};
+use harness::inspect;
 use redis::{Cmd, Value, cmd};
 
 use super::MARK;
@@ -64,10 +64,12 @@ impl Planted {
     }
 
     /// Sends a command to Redis, or else SQL to PostgreSQL. If the server doesn't answer, the store tells that.
+    #[cfg_attr(not(feature = "postgres"), expect(unused_variables, reason = "only PostgreSQL takes SQL"))]
     async fn run(&self, command: &Cmd, sql: &str) {
         let run = async {
             if self.server.starts_with("postgres:") {
-                let _ = postgres::query_at(&self.server, sql).await;
+                #[cfg(feature = "postgres")]
+                let _ = harness::postgres::query_at(&self.server, sql).await;
             } else {
                 let _ = inspect::query_at::<Value>(self.server.clone(), command.clone()).await;
             }

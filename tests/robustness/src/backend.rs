@@ -1,0 +1,80 @@
+//! The stores other than Redis: how each is started, reached and broken.
+
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "mysql")]
+mod mysql;
+mod consensus;
+#[cfg(feature = "zookeeper")]
+mod zookeeper;
+
+use async_trait::async_trait;
+use harness::folder::Folder;
+
+use crate::plan::Fault;
+use crate::settings::Topology;
+use crate::watch;
+use crate::world::World;
+
+/// The servers of a store.
+#[async_trait(?Send)]
+pub(crate) trait Backend {
+    /// Where the servers listen for clients.
+    fn addresses(&self) -> Vec<String>;
+
+    /// The URL of the store, for addresses that are separated by commas.
+    fn url(&self, hosts: &str) -> String;
+
+    /// Makes a fault, and mends it.
+    async fn strike(&self, world: &World, fault: &Fault);
+
+    /// Journals the locks in the store until the connection ends.
+    async fn watch(&self, world: &World) {
+        let _ = watch::list_locks(world).await;
+    }
+
+    /// The names of all holders and waiters.
+    async fn entries(&self) -> Vec<String>;
+
+    fn logs(&self) -> Vec<String>;
+}
+
+pub(crate) async fn start(topology: Topology, has_clock_faults: bool) -> Box<dyn Backend> {
+    match topology {
+        Topology::File => Box::new(Folder::new()),
+        #[cfg(feature = "postgres")]
+        Topology::Postgres => Box::new(postgres::start(has_clock_faults).await),
+        #[cfg(feature = "mysql")]
+        Topology::Mysql => Box::new(mysql::start().await),
+        Topology::Etcd => Box::new(consensus::start_etcd().await),
+        #[cfg(feature = "zookeeper")]
+        Topology::Zookeeper => Box::new(zookeeper::start().await),
+        Topology::Kubernetes => Box::new(consensus::start_kubernetes().await),
+        _ => unreachable!("this build can't start {topology:?} (clock faults: {has_clock_faults})"),
+    }
+}
+
+#[async_trait(?Send)]
+impl Backend for Folder {
+    fn addresses(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn url(&self, _: &str) -> String {
+        self.url()
+    }
+
+    async fn strike(&self, _: &World, _: &Fault) {}
+
+    async fn entries(&self) -> Vec<String> {
+        holders_and_waiters(self.entries(""))
+    }
+
+    fn logs(&self) -> Vec<String> {
+        Vec::new()
+    }
+}
+
+fn holders_and_waiters(entries: Vec<(String, &str)>) -> Vec<String> {
+    entries.into_iter().filter(|(_, kind)| ["holds", "waits"].contains(kind)).map(|(key, _)| key).collect()
+}

@@ -1,0 +1,101 @@
+//! etcd, and Kubernetes on etcd: how they are set up, and what breaks a quorum. No fault here is noted as a loss, so none excuses
+//! two holders, a falling token or a lost result.
+
+use async_trait::async_trait;
+use harness::daemon::Daemon;
+use harness::etcd::{Etcd, Options};
+use harness::kubernetes::Kubernetes;
+use harness::quorum::Quorum;
+use tokio::time::sleep;
+
+use super::Backend;
+use crate::plan::{Fault, FaultKind};
+use crate::world::World;
+
+const NAMESPACE: &str = "locks";
+
+/// Starts three members. Elections are quick, so that a fault outlasts them.
+pub(super) async fn start_etcd() -> Etcd {
+    Options { has_links: true, election_timeout: 500, ..Options::default() }.start().await
+}
+
+#[async_trait(?Send)]
+impl Backend for Etcd {
+    fn addresses(&self) -> Vec<String> {
+        self.addresses.clone()
+    }
+
+    fn url(&self, hosts: &str) -> String {
+        format!("etcd://{hosts}")
+    }
+
+    async fn strike(&self, _: &World, fault: &Fault) {
+        strike(self, None, fault).await;
+    }
+
+    async fn entries(&self) -> Vec<String> {
+        let names = self.list("lock:").await.into_iter().map(|(name, _)| name);
+        names.filter(|name| !name.starts_with("lock:%")).collect()
+    }
+
+    fn logs(&self) -> Vec<String> {
+        self.members.iter().map(Daemon::log).collect()
+    }
+}
+
+pub(super) async fn start_kubernetes() -> Kubernetes {
+    let kubernetes = Kubernetes::start_on(start_etcd().await).await;
+    kubernetes.create_namespace(NAMESPACE).await;
+    kubernetes
+}
+
+#[async_trait(?Send)]
+impl Backend for Kubernetes {
+    fn addresses(&self) -> Vec<String> {
+        vec![self.address.clone()]
+    }
+
+    fn url(&self, hosts: &str) -> String {
+        self.url_at(NAMESPACE, hosts)
+    }
+
+    async fn strike(&self, _: &World, fault: &Fault) {
+        strike(&self.etcd, Some(&self.server), fault).await;
+        self.ready().await;
+    }
+
+    async fn entries(&self) -> Vec<String> {
+        let leases = self.leases(NAMESPACE).await;
+        let keys = leases.iter().filter_map(|lease| lease["metadata"]["annotations"]["distlock/key"].as_str());
+        keys.map(str::to_owned).collect()
+    }
+
+    fn logs(&self) -> Vec<String> {
+        self.etcd.logs()
+    }
+}
+
+/// Makes a fault of a quorum, or of the API server in front of it, and mends it.
+pub(super) async fn strike(quorum: &Quorum, api_server: Option<&Daemon>, fault: &Fault) {
+    let leader = quorum.leader().await;
+    let members = |count| quorum.members.iter().cycle().skip(leader).take(count).collect();
+    let (victims, is_killed): (Vec<_>, _) = match fault.kind {
+        FaultKind::Freeze => (members(1), false),
+        FaultKind::RestartWithData => (members(1), true),
+        FaultKind::LoseQuorum => (members(2), fault.victim.is_multiple_of(2)),
+        FaultKind::Pause | FaultKind::Crash => (Vec::from_iter(api_server), fault.kind == FaultKind::Crash),
+        _ => (Vec::new(), false),
+    };
+    if fault.kind == FaultKind::Isolate {
+        quorum.isolate(leader);
+    }
+    for victim in &victims {
+        if is_killed { victim.kill() } else { victim.freeze() }
+    }
+    sleep(fault.lasts * 4).await;
+    quorum.rejoin();
+    for victim in victims {
+        if is_killed { victim.relaunch().await } else { victim.thaw() }
+    }
+    quorum.ready().await;
+}

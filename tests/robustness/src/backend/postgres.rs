@@ -1,0 +1,112 @@
+//! A PostgreSQL that keeps the locks: how it is set up, and what breaks it. Whatever happens to it, it forgets no lock. But leases end when
+//! its clock is set forward.
+
+use async_trait::async_trait;
+use harness::holders::now;
+use harness::postgres::Postgres;
+use tokio::time::sleep;
+use tokio_postgres::{NoTls, Row};
+
+use super::Backend;
+use crate::inject::step;
+use crate::plan::{Fault, FaultKind};
+use crate::rights::USER;
+use crate::watch::{Entry, PAUSE, note};
+use crate::world::World;
+
+/// The rights that the documentation names, and those that everybody has by default.
+const RIGHTS: [&str; 3] = [
+    "SELECT, INSERT, UPDATE, DELETE ON distlock_locks, distlock_callers, distlock_results",
+    "USAGE ON SCHEMA public",
+    "CONNECT ON DATABASE postgres",
+];
+
+const TABLES: [&str; 3] = ["distlock_locks", "distlock_callers", "distlock_results"];
+
+/// Starts a server with the tables of distlock, and a user with no right more than it needs.
+pub(super) async fn start(has_clock_faults: bool) -> Postgres {
+    // The log of a run that fails tells which requests took long.
+    let options = Postgres::options().setting("log_min_duration_statement", "200");
+    let options = if has_clock_faults { options.own_clock() } else { options };
+    let server = options.start().await;
+    server.run(&distlock::postgres::migration("public")).await;
+    server.run(include_str!("postgres.sql")).await;
+    server.run(&format!("CREATE ROLE {USER} LOGIN")).await;
+    for right in RIGHTS {
+        server.run(&format!("REVOKE {right} FROM PUBLIC; GRANT {right} TO {USER}")).await;
+    }
+    server
+}
+
+#[async_trait(?Send)]
+impl Backend for Postgres {
+    fn addresses(&self) -> Vec<String> {
+        vec![self.address()]
+    }
+
+    fn url(&self, hosts: &str) -> String {
+        self.url_at(hosts)
+    }
+
+    async fn strike(&self, world: &World, fault: &Fault) {
+        match fault.kind {
+            FaultKind::Freeze => {
+                self.freeze();
+                sleep(fault.lasts).await;
+                self.thaw();
+            }
+            FaultKind::RestartWithData => {
+                self.kill();
+                sleep(fault.lasts).await;
+                self.restart().await;
+            }
+            FaultKind::Disconnect => {
+                let others = "backend_type = 'client backend' AND pid <> pg_backend_pid()";
+                self.run(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")).await;
+            }
+            FaultKind::LockTable => {
+                let (table, seconds) = (TABLES[fault.victim % TABLES.len()], fault.lasts.as_secs_f64());
+                self.run(&format!("BEGIN; LOCK TABLE {table}; SELECT pg_sleep({seconds}); COMMIT")).await;
+            }
+            FaultKind::Vacuum => {
+                self.run("CHECKPOINT").await;
+                self.run(&format!("VACUUM FULL {}", TABLES.join(", "))).await;
+            }
+            FaultKind::Forbid(right) => {
+                self.run(&format!("REVOKE {right} FROM {USER}")).await;
+                sleep(fault.lasts).await;
+                self.run(&format!("GRANT {right} TO {USER}")).await;
+            }
+            FaultKind::StepServer(seconds) => {
+                step(world, self.clock().expect("it has its own"), Vec::new(), fault, seconds).await;
+            }
+            _ => {}
+        }
+    }
+
+    async fn watch(&self, world: &World) {
+        let _ = look_into_postgres(world, &self.url()).await;
+    }
+
+    async fn entries(&self) -> Vec<String> {
+        self.query("SELECT name FROM stands").await.into_iter().flatten().flatten().collect()
+    }
+
+    fn logs(&self) -> Vec<String> {
+        vec![self.log()]
+    }
+}
+
+async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+    // It ends with the client.
+    tokio::spawn(connection);
+    let look = client.prepare("SELECT name, millis, value FROM stands").await?;
+    loop {
+        let sent = now();
+        let rows = client.query(&look, &[]).await?;
+        let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
+        note(world, sent, 0, &rows.iter().map(entry).collect::<Vec<Entry>>());
+        sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,39 @@
+//! ZooKeeper. It has the same faults as etcd, and none of them is noted as a loss.
+
+use async_trait::async_trait;
+use harness::daemon::Daemon;
+use harness::zookeeper::{Options, ZooKeeper};
+
+use super::{Backend, consensus};
+use crate::plan::Fault;
+use crate::world::World;
+
+/// Starts three servers. Elections are quick, so that a fault outlasts them.
+pub(super) async fn start() -> ZooKeeper {
+    let config = "tickTime=500\nsyncLimit=4\ninitLimit=10".to_owned();
+    Options { has_links: true, config, ..Options::default() }.start().await
+}
+
+#[async_trait(?Send)]
+impl Backend for ZooKeeper {
+    fn addresses(&self) -> Vec<String> {
+        self.addresses.clone()
+    }
+
+    fn url(&self, hosts: &str) -> String {
+        format!("zookeeper://{hosts}?session_timeout=10")
+    }
+
+    async fn strike(&self, _: &World, fault: &Fault) {
+        consensus::strike(self, None, fault).await;
+    }
+
+    async fn entries(&self) -> Vec<String> {
+        let paths = self.list("/distlock").await.into_iter().map(|(path, ..)| path);
+        paths.filter(|path| path.contains("-lock-")).collect()
+    }
+
+    fn logs(&self) -> Vec<String> {
+        self.members.iter().map(Daemon::log).collect()
+    }
+}
