@@ -17,19 +17,19 @@ pub(crate) struct Settings {
     /// What the plan is drawn from; without it each run has another.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` has each for its part of the time.
+    /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
     /// How many client processes there are, with five tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
+    /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
+    #[arg(long)]
+    pub(crate) no_clock_faults: bool,
     /// A fault to put between the library and its store. The run then fails unless it is found.
     #[arg(long, value_enum)]
     pub(crate) plant: Option<Plant>,
-    /// Where pictures of violations are to be drawn. The topology is put into the name.
-    #[arg(long, default_value = "target/robustness.svg")]
-    pub(crate) picture: PathBuf,
-    /// Keeps what was written down in this folder. Without it that is kept only of a run that fails, beside the picture.
+    /// Keeps the journal and the logs in this folder. Without it, only a failed run keeps them, in `target/robustness.failed`.
     #[arg(long)]
     pub(crate) keep: Option<PathBuf>,
 }
@@ -53,7 +53,14 @@ enum Choice {
 }
 
 fn choice(text: &str) -> Result<Choice, String> {
-    if text == "all" { Ok(Choice::All) } else { Topology::from_str(text, true).map(Choice::One) }
+    if text == "all" {
+        return Ok(Choice::All);
+    }
+    let topology = Topology::from_str(text, true)?;
+    if !topology.is_built() {
+        return Err(format!("this build lacks that store; build with `--features {}`", topology.name()));
+    }
+    Ok(Choice::One(topology))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -126,6 +133,18 @@ impl Topology {
         }
     }
 
+    /// Whether this build has the store. A store's Cargo feature has the name of its topology.
+    pub(crate) fn is_built(self) -> bool {
+        let features = [
+            (Topology::Postgres, cfg!(feature = "postgres")),
+            (Topology::Mysql, cfg!(feature = "mysql")),
+            (Topology::Etcd, cfg!(feature = "etcd")),
+            (Topology::Zookeeper, cfg!(feature = "zookeeper")),
+            (Topology::Kubernetes, cfg!(feature = "kubernetes")),
+        ];
+        !features.contains(&(self, false))
+    }
+
     pub(crate) fn has_only_exclusive_locks(self) -> bool {
         matches!(self, Topology::Redlock | Topology::Kubernetes)
     }
@@ -137,15 +156,9 @@ impl Topology {
 }
 
 impl Settings {
-    /// Where the picture of one topology is drawn.
-    pub(crate) fn picture_of(&self, topology: Topology) -> PathBuf {
-        let stem = self.picture.file_stem().unwrap_or_default().to_string_lossy();
-        self.picture.with_file_name(format!("{stem}-{}.svg", topology.name()))
-    }
-
     /// Where the journal of a run is kept, if it is.
     pub(crate) fn keeps(&self, is_good: bool) -> Option<PathBuf> {
-        let of_failed = || (!is_good && self.plant.is_none()).then(|| self.picture.with_extension("failed"));
+        let of_failed = || (!is_good && self.plant.is_none()).then(|| "target/robustness.failed".into());
         self.keep.clone().or_else(of_failed)
     }
 
@@ -155,7 +168,7 @@ impl Settings {
             Choice::One(topology) => vec![topology],
             // What is planted is found on one server, if anywhere.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
-            Choice::All => Topology::value_variants().to_vec(),
+            Choice::All => Topology::value_variants().iter().copied().filter(|topology| topology.is_built()).collect(),
         };
         let each = Duration::from_secs_f64(self.minutes * 60.0) / u32::try_from(topologies.len()).unwrap_or(1);
         topologies.into_iter().map(|topology| (topology, each)).collect()
@@ -182,10 +195,16 @@ mod tests {
     }
 
     #[test]
-    fn each_topology_has_its_picture_and_what_failed_is_kept_beside_it() {
-        let settings = parsed(&["--picture", "some/where.svg"]).expect("a folder");
-        assert_eq!(settings.picture_of(Topology::Redlock), PathBuf::from("some/where-redlock.svg"));
-        assert_eq!((settings.keeps(true), settings.keeps(false)), (None, Some("some/where.failed".into())));
+    fn a_topology_needs_its_feature() {
+        let refusal = choice("etcd").err();
+        assert_eq!(refusal.is_some_and(|text| text.contains("--features etcd")), !cfg!(feature = "etcd"));
+        assert!(choice("cluster").is_ok() && choice("file").is_ok());
+    }
+
+    #[test]
+    fn only_a_failed_run_is_kept() {
+        let settings = parsed(&[]).expect("the defaults");
+        assert_eq!((settings.keeps(true), settings.keeps(false)), (None, Some("target/robustness.failed".into())));
         let planted = parsed(&["--plant", "short-lease"]).expect("a fault");
         assert_eq!(planted.keeps(false), None);
     }
