@@ -78,7 +78,7 @@ impl Record {
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        let mut records = self.attempts.records();
+        let mut records = self.attempts.0.lock();
         for id in self.locks.iter().map(id) {
             let Some(record) = records.get_mut(&id) else { continue };
             let Some(granted) = self.granted else {

@@ -63,7 +63,7 @@ impl PendingReleases {
 
 impl Drop for PendingRelease {
     fn drop(&mut self) {
-        let mut under_way = self.releases.lock();
+        let mut under_way = self.releases.under_way.lock();
         for key in self.request.keys.iter() {
             under_way.remove(&(hash(key), self.number));
         }
