@@ -38,7 +38,15 @@ fn an_empty_prefix_and_a_pasted_key_are_refused() {
     let builder = LockManager::builder().url("postgres://127.0.0.1:1").client_certificate_files(&key, &key);
     let error = builder.build_lazy().unwrap_err().to_string();
     assert!(!error.contains(&key), "{error}");
-    assert_eq!(error.contains("readable file"), cfg!(feature = "postgres"), "{error}");
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+fn a_key_in_place_of_its_file_is_named_and_not_shown() {
+    let key = "MC4CAQAwBQYDK2Vw".repeat(4);
+    let builder = LockManager::builder().url("postgres://127.0.0.1:1").client_certificate_files(&key, &key);
+    let error = builder.build_lazy().unwrap_err().to_string();
+    assert!(error.contains("readable file") && !error.contains(&key), "{error}");
 }
 
 #[tokio::test]

@@ -1,7 +1,14 @@
 //! etcd, ZooKeeper and Kubernetes: what only these stores have.
+#![cfg_attr(
+    not(all(feature = "etcd", feature = "zookeeper")),
+    allow(dead_code, reason = "some tools serve only those two")
+)]
 
+#[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(feature = "kubernetes")]
 mod kubernetes;
+#[cfg(feature = "zookeeper")]
 mod zookeeper;
 
 use std::io::{BufRead, BufReader, Write};

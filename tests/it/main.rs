@@ -46,7 +46,7 @@ mod mysql;
 mod postgres;
 #[cfg(feature = "redis")]
 mod redis;
-#[cfg(feature = "coordination")]
+#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "kubernetes"))]
 mod coordination;
 
 mod project;
