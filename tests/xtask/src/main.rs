@@ -1,9 +1,9 @@
-//! The project's own chores. `cargo xtask test` is what CI runs, so that a green run here is a green run there.
+//! The project's own chores. CI runs `cargo xtask test` and `cargo xtask test all`, so that a green run here is a green run there.
 
 mod debian;
 mod needs;
-mod oldest;
 mod plant;
+mod promises;
 mod run;
 mod steps;
 
@@ -14,30 +14,38 @@ use crate::needs::STORES;
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
-  test      what CI runs, with fixed seeds: lints, every store, the examples, a short run of faults. It installs missing servers,
-            and asks first on a terminal: Debian's packages as root, and others from conda-forge into target/, if there is micromamba
+  test      the quick tier: the default features, on memory, files and one Redis
+  test all  all else that CI checks: every store, the command, the examples, lints, older Rust, other systems and the released API
+  test all <part>
+            one part of that: stores, lints or promises
   test <store>
-            the tests and random faults of one store: memory, redis, postgres, etcd, zookeeper or kubernetes
-  full      `test`, with the whole behaviour suite on every topology, and then all slow checks. CONTRIBUTING.md lists them
-  plant     plants faults in a copy of the code, and requires a named test to fail for each
+            the tests and random faults of memory, file, redis, postgres, mysql, etcd, zookeeper or kubernetes
+  new-seeds the simulation and the random faults on every store, with new seeds
+  full      all of these, the whole behaviour suite on every topology, and all slow checks. CONTRIBUTING.md lists them
+  plant [<text>]
+            plants faults in a copy of the code, and requires a named test to fail for each; with a text, only faults that contain it
   robustness
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes its reports to
             target/benchmarks: about half an hour; `--quick`: two, without writing; `--only <workload>`: a part; `--help` says more
-  needs     only installs what `test` needs
+  needs     only installs the servers
   help      this text
 
-CONTRIBUTING.md says how to run a part of the tests.";
+Each command installs what it needs, and asks first on a terminal. CONTRIBUTING.md says how to run a part of the tests.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
-        ["test"] => run::timed("test", steps::test),
+        ["test"] => run::timed("test", steps::quick).map(|()| steps::report_left_out()),
+        ["test", "all"] => run::timed("test all", steps::all),
+        ["test", "all", part] => run::timed(part, || steps::part(part)),
         ["test", store] => run::timed("test", || steps::store(store)),
         ["full"] => run::timed("full", steps::full),
-        ["plant"] => needs::install(STORES).and_then(|()| plant::all()),
+        ["new-seeds"] => run::timed("new seeds", steps::new_seeds),
+        ["plant"] => plant::all(""),
+        ["plant", text] => plant::all(text),
         ["needs"] => needs::install(STORES),
         ["robustness", options @ ..] => needs::install(STORES).and_then(|()| steps::robustness(options)),
         ["compare", options @ ..] => steps::compare(options),

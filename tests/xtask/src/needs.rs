@@ -4,11 +4,16 @@ use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::Source::{Conda, Debian};
+use self::Source::{Cargo, Conda, Debian};
 use crate::debian;
-use crate::run::{TARGET, runs, succeed};
+use crate::run::{TARGET, cargo, runs, succeed};
 
 pub(crate) const STORES: &[&str] = &["redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
+
+pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+
+/// conda-forge has no standard library for macOS in the oldest version.
+pub(crate) const MACOS_RUST: &str = "1.94";
 
 const WITH_FILE: &[&str] = &["file", "redis", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
 
@@ -17,14 +22,17 @@ enum Source {
     Debian(fn() -> bool),
     /// A version that Debian doesn't have, and a program of the package. It stays under `target/tools`.
     Conda(&'static str, &'static str),
+    /// The version of a program that cargo builds and installs.
+    Cargo(&'static str),
 }
 
-/// A package, the stores or commands that need it, and its source.
+/// A package or several that belong together, the stores or commands that need it, and its source.
 type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
     // On every store, the random faults move clocks, and the locks guard counters in a Redis.
     ("redis-server", WITH_FILE, Debian(|| runs("redis-server", "--version"))),
+    ("redis-server", &["quick"], Debian(|| runs("redis-server", "--version"))),
     ("libfaketime", WITH_FILE, Debian(|| is_below("/usr/lib", "faketime/libfaketime.so.1"))),
     ("openssl", STORES, Debian(|| runs("openssl", "version"))),
     ("curl", &["redis", "kubernetes"], Debian(|| runs("curl", "--version"))),
@@ -45,15 +53,23 @@ const NEEDS: &[Need] = &[
     ("libprotobuf-dev", &["compare"], Debian(|| exists("/usr/include/google/protobuf/descriptor.proto"))),
     ("prometheus", &["full"], Debian(|| runs("prometheus", "--version") && runs("promtool", "--version"))),
     ("mysql-server", &["full"], Conda("9", "mysqld")),
-    ("rust", &["full"], Conda(env!("CARGO_PKG_RUST_VERSION"), "cargo")),
+    ("lychee", &["lints"], Conda("0.23", "lychee")),
+    ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
+    ("actionlint", &["lints"], Conda("1.7", "actionlint")),
+    ("rust rust-std-x86_64-pc-windows-msvc", &["promises"], Conda(OLDEST_RUST, "rustc")),
+    ("rust rust-std-aarch64-apple-darwin", &["promises"], Conda(MACOS_RUST, "rustc")),
+    // This version reads the JSON of the oldest rustdoc.
+    ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
 
-/// Installs what these stores or commands need. Without `micromamba`, it leaves out conda-forge's packages, except with `CI=true`.
+/// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers from conda-forge, except with `CI=true`.
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let mut wanted = missing(users);
     if !is_ci && !runs("micromamba", "--version") {
-        wanted.retain(|(.., source)| matches!(source, Debian(_)));
+        wanted.retain(|(_, users, source)| {
+            !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
+        });
     }
     if wanted.is_empty() {
         return Ok(());
@@ -65,10 +81,16 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let of_debian = wanted.iter().filter(|(.., source)| matches!(source, Debian(_)));
     debian::install(&of_debian.map(|(package, ..)| *package).collect::<Vec<_>>())?;
     for (package, _, source) in &wanted {
-        if let Conda(version, _) = source {
-            let create = ["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"];
-            let name = format!("{package}={version}");
-            succeed(Command::new("micromamba").args(create).arg(prefix(package, version)).arg(name))?;
+        match source {
+            Debian(_) => {}
+            Conda(version, _) => {
+                let create =
+                    ["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"];
+                let names = package.split(' ').map(|name| format!("{name}={version}"));
+                succeed(Command::new("micromamba").args(create).arg(prefix(package, version)).args(names))?;
+            }
+            // An optimized build would take longer than all runs of the program.
+            Cargo(version) => succeed(cargo().args(["install", "--locked", "--debug", "--version", version, package]))?,
         }
     }
     wanted.retain(|need| !is_there(need));
@@ -87,6 +109,10 @@ fn is_there((package, _, source): &Need) -> bool {
     match source {
         Debian(is_there) => is_there(),
         Conda(version, program) => prefix(package, version).join("bin").join(program).exists(),
+        Cargo(version) => {
+            let output = Command::new(package).arg("--version").output();
+            output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(version))
+        }
     }
 }
 
@@ -94,6 +120,7 @@ fn list(needs: &[&Need]) -> String {
     let line = |(package, _, source): &&Need| match source {
         Debian(_) => format!("  {package}, with apt-get as root"),
         Conda(version, _) => format!("  {package} {version}, with micromamba from conda-forge into target/tools"),
+        Cargo(version) => format!("  {package} {version}, with cargo install"),
     };
     needs.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -106,8 +133,18 @@ fn ask() -> Result<(), String> {
     }
 }
 
-/// The folder of a package from conda-forge.
-pub(crate) fn prefix(package: &str, version: &str) -> PathBuf {
+/// Returns the path of a program from conda-forge. Any other name is left to the PATH.
+pub(crate) fn program(name: &str) -> PathBuf {
+    let path = |(package, _, source): &Need| match source {
+        Conda(version, program) if *program == name => Some(prefix(package, version).join("bin").join(name)),
+        _ => None,
+    };
+    NEEDS.iter().find_map(path).unwrap_or_else(|| name.into())
+}
+
+/// Returns the folder of packages from conda-forge, which has the name of the first.
+pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
+    let package = packages.split(' ').next().unwrap_or(packages);
     Path::new(TARGET).join(format!("tools/{package}-{version}"))
 }
 

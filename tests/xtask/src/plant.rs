@@ -3,28 +3,38 @@
 use std::path::Path;
 use std::{fs, io};
 
+use crate::needs::{self, STORES};
 use crate::run::{ROOT, TARGET, captured, command};
 
-/// Blocks of four lines: a file of the runtime, its text, the faulty text, and the test.
+/// Blocks of four lines: a file, its text, the faulty text, and the arguments of `cargo test` that select the test.
 const FAULTS: &str = include_str!("faults.txt");
 
-pub(crate) fn all() -> Result<(), String> {
+/// Plants each fault whose block contains `filter`. Fails if any of them isn't found.
+pub(crate) fn all(filter: &str) -> Result<(), String> {
+    needs::install(STORES)?;
     let copy = Path::new(TARGET).join("planted");
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
-    let faults = faults()?;
+    let mut faults = faults()?;
+    faults.retain(|lines| lines.iter().any(|line| line.contains(filter)));
+    if faults.is_empty() {
+        return Err(format!("no fault contains `{filter}`"));
+    }
     for [.., test] in &faults {
         expect(&copy, test, "ok")?;
     }
-    for [file, text, faulty, test] in faults {
-        let path = copy.join("distlock-runtime/src").join(file);
+    let mut missed = Vec::new();
+    for [file, text, faulty, test] in &faults {
+        let path = copy.join(file);
         let write = |code: &str| fs::write(&path, code).map_err(|why| format!("{file}: {why}"));
         let code = fs::read_to_string(&path).map_err(|why| format!("{file}: {why}"))?;
         write(&code.replace(text, faulty))?;
-        expect(&copy, test, "FAILED")?;
+        let found = expect(&copy, test, "FAILED");
         write(&code)?;
-        println!("{test} finds `{faulty}` in {file}");
+        println!("{}: `{faulty}` in {file}, by {test}", if found.is_ok() { "found" } else { "MISSED" });
+        missed.extend(found.err());
     }
-    Ok(())
+    println!("{} of {} faults were found", faults.len() - missed.len(), faults.len());
+    if missed.is_empty() { Ok(()) } else { Err(missed.join("\n")) }
 }
 
 fn faults() -> Result<Vec<[&'static str; 4]>, String> {
@@ -35,11 +45,10 @@ fn faults() -> Result<Vec<[&'static str; 4]>, String> {
 }
 
 /// A build error, an ignored test or one that doesn't exist has neither outcome.
-fn expect(copy: &Path, test: &str, outcome: &str) -> Result<(), String> {
-    let target = if test.starts_with("sim::") { "--lib" } else { "--test behavior --test it" };
-    let line = format!(
-        "BEHAVIOR_SAMPLE=false cargo test --target-dir target --workspace --all-features {target} -- --exact {test}"
-    );
+fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
+    let (target, test) = selection.rsplit_once(' ').ok_or_else(|| format!("`{selection}` names no test program"))?;
+    let line =
+        format!("CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test --target-dir target {target} -- --exact {test}");
     let (_, output) = captured(command(&line).current_dir(copy))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())
@@ -67,7 +76,7 @@ fn mirror(from: &Path, to: &Path) -> io::Result<()> {
 #[test]
 fn each_fault_has_one_place() -> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
-        let code = fs::read_to_string(format!("{ROOT}/distlock-runtime/src/{file}"))?;
+        let code = fs::read_to_string(format!("{ROOT}/{file}"))?;
         assert_eq!(code.matches(text).count(), 1, "`{text}` in {file}; update faults.txt");
     }
     Ok(())

@@ -6,33 +6,38 @@ use std::process::Command;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
+use crate::needs;
+
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
 
-/// A name, and a command as a shell would have it: variables, then `cargo` or a program that cargo has built.
+/// A name, and a command as a shell would have it: variables, then `cargo`, a program that cargo has built, or a tool of `needs`.
 pub(crate) type Step<'a> = (&'a str, &'a str);
 
 /// Runs steps in their order, on this terminal.
 pub(crate) fn in_order(steps: &[Step<'_>]) -> Result<(), String> {
     steps.iter().try_for_each(|(name, line)| {
-        println!("==> {name}: {line}");
+        // A list of tests is too long to show.
+        println!("==> {name}: {}", line.split(" --exact ").next().unwrap_or(line));
         timed(name, || succeed(&mut command(line)))
     })
 }
 
-/// Runs `foreground` on this terminal, and meanwhile `background` in order.
+/// Runs steps in their order, at a low priority.
+pub(crate) fn in_background(steps: &[Step<'_>]) -> Result<(), String> {
+    steps.iter().try_for_each(|(name, line)| timed(name, || quietly(&mut command_with(Some("nice"), line))))
+}
+
 pub(crate) fn side_by_side(
-    foreground: impl FnOnce() -> Result<(), String> + Send,
-    background: &[Step<'_>],
+    first: impl FnOnce() -> Result<(), String> + Send,
+    second: impl FnOnce() -> Result<(), String> + Send,
 ) -> Result<(), String> {
-    thread::scope(|scope| {
-        let background = || background.iter().try_for_each(|step| quietly(*step));
-        join(vec![scope.spawn(foreground), scope.spawn(background)])
-    })
+    thread::scope(|scope| join(vec![scope.spawn(first), scope.spawn(second)]))
 }
 
 pub(crate) fn at_once(steps: &[Step<'_>]) -> Result<(), String> {
-    thread::scope(|scope| join(steps.iter().map(|step| scope.spawn(|| quietly(*step))).collect()))
+    let run = |(name, line): Step<'_>| timed(name, || quietly(&mut command(line)));
+    thread::scope(|scope| join(steps.iter().map(|step| scope.spawn(|| run(*step))).collect()))
 }
 
 fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), String> {
@@ -41,12 +46,14 @@ fn join(threads: Vec<ScopedJoinHandle<'_, Result<(), String>>>) -> Result<(), St
     errors.reduce(|one, other| format!("{one}\n{other}")).map_or(Ok(()), Err)
 }
 
-/// Shows a step's output only if it fails.
-fn quietly((name, line): Step<'_>) -> Result<(), String> {
-    timed(name, || match captured(&mut command(line))? {
-        (true, _) => Ok(()),
-        (false, output) => Err(format!("{line}\n{output}")),
-    })
+/// Shows a command's output only if it fails. Otherwise it shows the lines that begin with `NOTE`, such as repeats and excuses.
+pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
+    let (is_success, output) = captured(command)?;
+    if !is_success {
+        return Err(format!("{command:?}\n{output}"));
+    }
+    print!("{}", output.split_inclusive('\n').filter(|line| line.starts_with("NOTE ")).collect::<String>());
+    Ok(())
 }
 
 /// Runs a command on this terminal.
@@ -80,26 +87,44 @@ pub(crate) fn timed(name: &str, work: impl FnOnce() -> Result<(), String>) -> Re
 }
 
 pub(crate) fn command(line: &str) -> Command {
+    command_with(None, line)
+}
+
+/// `wrapper` is a program that starts the command.
+fn command_with(wrapper: Option<&str>, line: &str) -> Command {
     let variables = line.split(' ').map_while(|word| word.split_once('='));
     let mut words = line.split(' ').skip(variables.clone().count());
-    let mut command = match words.next() {
-        Some("cargo") | None => cargo(),
-        Some(program) => Command::new(built().join(program)),
+    let program = match words.next() {
+        Some("cargo") | None => cargo_program(),
+        Some(name) if built().join(name).exists() => built().join(name),
+        Some(name) => needs::program(name),
     };
+    let mut command = without_own_variables(wrapper.map_or(program.clone(), PathBuf::from));
+    if wrapper.is_some() {
+        command.arg(program);
+    }
     command.current_dir(ROOT).args(words).envs(variables);
     command
 }
 
-/// Cargo sets CARGO for what it runs, so that the same toolchain is used again.
 pub(crate) fn cargo() -> Command {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // These describe xtask itself. Build scripts watch them, so they would rebuild what a plain `cargo test` has built.
+    without_own_variables(cargo_program())
+}
+
+/// Cargo sets CARGO for what it runs, so that the same toolchain is used again.
+fn cargo_program() -> PathBuf {
+    std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from)
+}
+
+/// Cargo's variables describe xtask itself. Build scripts watch them, so they would rebuild what a plain `cargo test` has built.
+fn without_own_variables(program: PathBuf) -> Command {
+    let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            cargo.env_remove(name);
+            command.env_remove(name);
         }
     }
-    cargo
+    command
 }
 
 /// The folder of the programs that cargo builds, this one among them.

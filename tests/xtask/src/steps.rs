@@ -1,8 +1,12 @@
-//! The steps of `cargo xtask test` and `cargo xtask full`.
+//! The tiers of tests: `cargo xtask test`, `test all`, `test <store>` and `full`.
+
+use std::collections::BTreeMap;
 
 use crate::needs::STORES;
-use crate::run::{Step, TARGET, at_once, cargo, in_order, runs, side_by_side, succeed, timed};
-use crate::{needs, oldest, plant};
+use crate::run::{
+    Step, TARGET, at_once, captured, cargo, command, in_background, in_order, side_by_side, succeed, timed,
+};
+use crate::{needs, plant, promises};
 
 /// The same packages and features, so that nothing is built twice. A step with other features belongs in `FULL`.
 macro_rules! cargo {
@@ -11,58 +15,45 @@ macro_rules! cargo {
     };
 }
 
-const BUILD: &[Step<'_>] = &[
-    ("formatting", "cargo fmt --all --check"),
-    ("build", cargo!(build "--bins --examples --tests")),
-    ("build of the tests of compiler messages", cargo!(build "--test ui --test macro_parity")),
-];
+/// The tests of the quick tier. The skipped ones compare the messages of the pinned compiler, or need the repository's history.
+const QUICK: &str = "cargo test --quiet --no-fail-fast --tests --test macro_parity -- \
+                     --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
+                     --skip lints::the_lints_are --skip released::old_programs";
 
-/// These compute, while the tests on real servers mostly wait. The first uses another build folder, so the tests can start.
-const BACKGROUND: &[Step<'_>] = &[
-    ("compiler messages", cargo!(test "--test ui")),
-    ("macro parity", cargo!(test "--test macro_parity -- --skip lints:: --skip errors:: --skip suggestions::")),
+const LEFT_OUT: &str = "\
+This was the quick tier. It left out:
+  PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
+  all of those, the command, the example service, clock faults, doc tests,
+  compiler messages, lints, older Rust, other systems and released programs             cargo xtask test all";
+
+const LINTS: &[Step<'_>] = &[
+    ("formatting", "cargo fmt --all --check"),
+    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
+    ("formatting of the fuzz targets", "cargo fmt --manifest-path tests/fuzz/Cargo.toml --check"),
+    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
     ("clippy", cargo!(clippy "--all-targets -- --deny warnings")),
-    ("documentation tests", cargo!(test "--doc")),
-    ("quickstart", "examples/quickstart"),
+    (
+        "links",
+        "lychee --offline --include-fragments --no-progress *.md docs distlock-*/**/*.md examples/**/*.md tests/*/*.md",
+    ),
+    ("licences and sources", "cargo-deny --workspace --all-features check licenses sources"),
+    ("workflow", "actionlint"),
 ];
 
 const FULL: &[Step<'_>] = &[
-    ("macro parity of lints and errors", cargo!(test "--test macro_parity -- lints:: errors:: suggestions::")),
     ("documentation", cargo!("RUSTDOCFLAGS=-Dwarnings"; doc "--no-deps")),
     ("clippy without default features", "cargo clippy --package distlock --no-default-features -- --deny warnings"),
     ("clippy with default features", "cargo clippy --all-targets -- --deny warnings"),
-    ("tests with default features", "cargo test --quiet"),
+    ("advisories", "cargo-deny --workspace --all-features check advisories"),
     ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
     ("dashboard and alerts", cargo!(test "--test prometheus")),
     (
         "packages",
         "cargo package --no-verify --allow-dirty -p distlock-duration -p distlock-macros -p distlock-runtime -p distlock -p distlock-cli",
     ),
-    ("formatting of the comparison", "cargo fmt --all --manifest-path tests/compare/Cargo.toml --check"),
-    ("formatting of the ORM examples", "cargo fmt --manifest-path examples/orms/Cargo.toml --check"),
     (
         "clippy on the comparison",
         "cargo clippy --manifest-path tests/compare/Cargo.toml --target-dir target --workspace --all-targets -- --deny warnings",
-    ),
-    (
-        "semver",
-        "cargo semver-checks -p distlock -p distlock-runtime --all-features --baseline-rev 8b0d06b --release-type minor",
-    ),
-    ("files alone", "cargo clippy --package distlock --no-default-features --features file -- --deny warnings"),
-    ("tower alone", "cargo clippy --package distlock --no-default-features --features tower -- --deny warnings"),
-    (
-        "PostgreSQL alone",
-        "cargo clippy --package distlock --no-default-features --features postgres -- --deny warnings",
-    ),
-    ("MySQL alone", "cargo clippy --package distlock --no-default-features --features mysql -- --deny warnings"),
-    ("etcd alone", "cargo clippy --package distlock --no-default-features --features etcd -- --deny warnings"),
-    (
-        "ZooKeeper alone",
-        "cargo clippy --package distlock --no-default-features --features zookeeper -- --deny warnings",
-    ),
-    (
-        "Kubernetes alone",
-        "cargo clippy --package distlock --no-default-features --features kubernetes -- --deny warnings",
     ),
     ("tests of the comparison", "cargo test --manifest-path tests/compare/Cargo.toml --target-dir target"),
     (
@@ -72,10 +63,8 @@ const FULL: &[Step<'_>] = &[
     ("ORM examples", "cargo test --manifest-path examples/orms/Cargo.toml --target-dir target"),
     ("kills on files", cargo!("FILE_KILLS=500"; test "--test it -- file::a_kill")),
     ("load", cargo!(test "--test load -- --test-threads 1")),
-    ("new seeds", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
     ("ten years of a job", cargo!("SIM_COUNT=10"; test "--lib -- sim::jobs::five_replicas")),
     ("drill", "examples/drill --quick"),
-    ("soak", "distlock-robustness --minutes 16"),
     ("faulty store: release", "distlock-robustness --plant release-without-check"),
     ("faulty store: lease", "distlock-robustness --plant short-lease"),
     ("faulty store: renewal", "distlock-robustness --plant renewal-error-ignored"),
@@ -83,54 +72,108 @@ const FULL: &[Step<'_>] = &[
     ("faulty store: result", "distlock-robustness --plant save-without-check --minutes 2"),
 ];
 
-pub(crate) fn test() -> Result<(), String> {
-    needs::install(STORES)?;
-    all_stores("BEHAVIOR_SAMPLE=true")
+/// `full` lints each of these features alone.
+const FEATURES: &[&str] = &["file", "tower", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
+
+const REDIS_TOPOLOGIES: &[&str] = &["single", "sentinel", "cluster", "redlock"];
+
+/// Runs the default members with their default features.
+pub(crate) fn quick() -> Result<(), String> {
+    needs::install(&["quick"])?;
+    in_order(&[("build", "cargo build --bins --tests --test macro_parity"), ("tests", QUICK)])?;
+    at_once(&[("random faults", "distlock-robustness --topology single --no-clock-faults --minutes 0.25 --seed 1")])
 }
 
-fn all_stores(sample: &str) -> Result<(), String> {
-    in_order(BUILD)?;
-    // This is one call of cargo, because a second one would wait for the build folder while clippy has it.
-    let tests = format!("{sample} {}", cargo!(test "--quiet --no-fail-fast --tests --"));
-    side_by_side(|| in_order(&[("tests", &skip_missing(tests, STORES))]), BACKGROUND)?;
-    // Their leases last 800 ms, so no compiler runs beside them. More at once would starve each other on two cores.
-    random_faults(REDIS_TOPOLOGIES)?;
-    random_faults(&["postgres", "mysql", "file"])?;
-    let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
-    stores.try_for_each(|store| random_faults(&[store]))?;
+pub(crate) fn report_left_out() {
+    println!("\n{LEFT_OUT}");
+}
+
+/// Runs all that CI checks beyond the quick tier. The checks compute, while the tests on real servers mostly wait.
+pub(crate) fn all() -> Result<(), String> {
+    needs::install(&[STORES, &["lints", "promises"]].concat())?;
+    let tests = build_stores(true)?;
+    side_by_side(|| test_stores(&tests), || promises::all().and_then(|()| in_background(LINTS)))
+}
+
+/// Runs one of the three parts of [`all`].
+pub(crate) fn part(part: &str) -> Result<(), String> {
+    match part {
+        "stores" => needs::install(STORES).and_then(|()| test_stores(&build_stores(true)?)),
+        "lints" => needs::install(&[part]).and_then(|()| in_order(LINTS)),
+        "promises" => needs::install(&[part]).and_then(|()| promises::all()),
+        _ => Err(format!("unknown part `{part}`; there are stores, lints and promises")),
+    }
+}
+
+/// Builds the workspace with all features. Returns the command for the tests that the quick tier doesn't have.
+fn build_stores(is_sample: bool) -> Result<String, String> {
+    let quick = list(QUICK)?;
+    in_order(&[("build", cargo!(build "--bins --examples --tests --test macro_parity"))])?;
+    let run = cargo!(test "--quiet --no-fail-fast --tests --test macro_parity --");
+    let run = format!("BEHAVIOR_SAMPLE={is_sample} {run}");
+    let tests = remaining(list(&skip_missing(run.clone(), STORES))?, &quick);
+    Ok(format!("{run} --exact {}", tests.join(" ")))
+}
+
+fn test_stores(tests: &str) -> Result<(), String> {
+    // Clippy takes the build folder later, and a further call of cargo waits for that. So the doc tests come first.
+    in_order(&[("documentation tests", cargo!(test "--quiet --doc")), ("tests", tests)])?;
+    at_once(&[("quickstart", "examples/quickstart")])?;
+    all_random_faults("--minutes 0.25 --seed 1")?;
     report_missing(STORES);
     Ok(())
 }
 
-/// Runs the tests of one store. In `it`, the tests of Redis are those that name no other store.
+/// How many test programs have a test of each name.
+type Tests = BTreeMap<String, usize>;
+
+/// Returns the tests that a command would run.
+fn list(tests: &str) -> Result<Tests, String> {
+    let names = |flags: &str| match captured(&mut command(&format!("{tests} --list --format terse{flags}")))? {
+        (true, output) => {
+            Ok(output.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+        }
+        (false, output) => Err::<Vec<_>, _>(format!("the tests can't be listed:\n{output}")),
+    };
+    let mut found = Tests::new();
+    for name in names("")? {
+        *found.entry(name).or_default() += 1;
+    }
+    for name in names(" --ignored")? {
+        found.entry(name).and_modify(|count| *count -= 1);
+    }
+    Ok(found)
+}
+
+/// A name that several programs have stays, unless all of them are `done`.
+fn remaining(all: Tests, done: &Tests) -> Vec<String> {
+    all.into_iter().filter(|(name, count)| count > done.get(name).unwrap_or(&0)).map(|(name, _)| name).collect()
+}
+
+/// Runs the tests of one store, with only its features. In `it`, the tests of Redis are those that name no other store.
 pub(crate) fn store(store: &str) -> Result<(), String> {
-    let (it, topologies): (&str, &[&str]) = match store {
+    let (features, it, topologies): (&str, &str, &[&str]) = match store {
         // Without features, `it` has only the tests that need no server. The simulation takes the place of random faults.
         "memory" => return in_order(&[("tests", "cargo test --quiet --no-fail-fast --tests -- --skip redis::")]),
-        "file" => ("file::", &[store]),
-        "mysql" => ("mysql", &[store]),
-        "redis" => (
-            "--skip postgres --skip mysql --skip http::sqlx:: --skip coordination:: --skip project::",
-            REDIS_TOPOLOGIES,
-        ),
-        "postgres" => ("postgres http::sqlx::", &[store]),
-        "etcd" | "zookeeper" | "kubernetes" => (&format!("coordination::{store}::"), &[store]),
+        "file" => ("", "file::", &[store]),
+        "redis" => ("redis,tls,new-servers", "--skip project::", REDIS_TOPOLOGIES),
+        "mysql" => (store, store, &[store]),
+        "postgres" => (store, "postgres http::sqlx::", &[store]),
+        "etcd" | "zookeeper" | "kubernetes" => (store, "coordination::", &[store]),
         _ => return Err(format!("unknown store `{store}`; there are memory, file, {}", STORES.join(", "))),
     };
     needs::install(&[store])?;
     if store == "kubernetes" && needs::is_missing(store) {
         return Err("the API server of Kubernetes comes from conda-forge; install micromamba".to_owned());
     }
+    let test = format!("cargo test --quiet --features={features}");
     in_order(&[
-        ("build", cargo!(build "--test behavior --test it --bin distlock --bin distlock-robustness")),
-        ("unit tests", &format!("{} stores::{store}::", cargo!(test "--quiet --lib --"))),
-        (
-            "behaviour suite",
-            &format!("BEHAVIOR_STORE={store} {}", cargo!("BEHAVIOR_SAMPLE=true"; test "--quiet --test behavior")),
-        ),
-        ("tests", &skip_missing(format!("{} {it}", cargo!(test "--quiet --test it --")), &[store])),
+        ("build", &format!("cargo build --features={features} --test behavior --test it --bin distlock-robustness")),
+        ("unit tests", &format!("{test} --lib -- stores::{store}::")),
+        ("behaviour suite", &format!("BEHAVIOR_STORE={store} BEHAVIOR_SAMPLE=true {test} --test behavior")),
+        ("tests", &skip_missing(format!("{test} --test it -- {it}"), &[store])),
     ])?;
-    random_faults(topologies)?;
+    random_faults(topologies, "--minutes 0.25 --seed 1")?;
     report_missing(&[store]);
     Ok(())
 }
@@ -152,35 +195,55 @@ fn report_missing(stores: &[&str]) {
     missing(stores).for_each(|[.., servers]| println!("NOT RUN without micromamba: the tests on {servers}"));
 }
 
-const REDIS_TOPOLOGIES: &[&str] = &["single", "sentinel", "cluster", "redlock"];
+/// More topologies at once would starve each other on two cores.
+fn all_random_faults(options: &str) -> Result<(), String> {
+    random_faults(REDIS_TOPOLOGIES, options)?;
+    random_faults(&["postgres", "mysql", "file"], options)?;
+    let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
+    stores.try_for_each(|store| random_faults(&[store], options))
+}
 
 /// Runs these topologies at once.
-fn random_faults(topologies: &[&str]) -> Result<(), String> {
+fn random_faults(topologies: &[&str], options: &str) -> Result<(), String> {
     let step = |topology| {
-        let line = format!("distlock-robustness --topology {topology} --minutes 0.25 --clients 3 --seed 1");
-        (format!("random faults: {topology}"), line)
+        (format!("random faults: {topology}"), format!("distlock-robustness --topology {topology} {options}"))
     };
     let steps: Vec<_> = topologies.iter().map(step).collect();
     at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
 }
 
+/// Runs the simulation and the random faults with seeds that no run has had.
+pub(crate) fn new_seeds() -> Result<(), String> {
+    needs::install(STORES)?;
+    in_order(&[
+        ("build", cargo!(build "--bin distlock-robustness")),
+        ("simulation", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
+    ])?;
+    all_random_faults("--minutes 3")
+}
+
 pub(crate) fn full() -> Result<(), String> {
-    if !runs("cargo-semver-checks", "--version") || !runs("micromamba", "--version") {
-        return Err("it needs micromamba, and `cargo install cargo-semver-checks --locked`".to_owned());
-    }
-    needs::install(&[STORES, &["compare", "full"]].concat())?;
-    all_stores("BEHAVIOR_SAMPLE=false")?;
-    let mysqld = format!("DISTLOCK_MYSQLD={}", needs::prefix("mysql-server", "9").join("bin/mysqld").display());
+    needs::install(&[STORES, &["lints", "promises", "compare", "full"]].concat())?;
+    quick()?;
+    test_stores(&build_stores(false)?)?;
+    in_order(LINTS)?;
+    promises::all()?;
+    new_seeds()?;
+    let mysqld = format!("DISTLOCK_MYSQLD={}", needs::program("mysqld").display());
     in_order(&[("MySQL", &format!("{mysqld} {}", cargo!(test "--quiet --test behavior --test it -- mysql")))])?;
-    timed("the oldest Rust", oldest::rust)?;
-    timed("the oldest redis", oldest::redis)?;
-    timed("planted faults", plant::all)?;
+    timed("the oldest redis", promises::oldest_redis)?;
+    timed("planted faults", || plant::all(""))?;
+    for feature in FEATURES {
+        let line = format!("cargo clippy -p distlock --no-default-features --features {feature} -- --deny warnings");
+        in_order(&[(&format!("`{feature}` alone"), &line)])?;
+    }
     in_order(FULL)
 }
 
 /// Makes faults at random, and checks what happened.
 pub(crate) fn robustness(options: &[&str]) -> Result<(), String> {
-    succeed(cargo().args(["run", "--package", "distlock-robustness", "--"]).args(options))
+    succeed(&mut command(cargo!(build "--bin distlock-robustness")))?;
+    succeed(command("distlock-robustness").args(options))
 }
 
 /// Builds and runs the comparison.
@@ -188,4 +251,12 @@ pub(crate) fn compare(options: &[&str]) -> Result<(), String> {
     const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../compare/Cargo.toml");
     needs::install(&[STORES, &["compare"]].concat())?;
     succeed(cargo().args(["run", "--release", "--manifest-path", MANIFEST, "--target-dir", TARGET, "--"]).args(options))
+}
+
+#[test]
+fn only_tests_that_have_run_everywhere_are_left_out() {
+    let tests = |counts: &[(&str, usize)]| counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect();
+    let all = tests(&[("done", 1), ("ignored", 0), ("ignored_before", 1), ("new", 1), ("twice", 2)]);
+    let done = tests(&[("done", 1), ("ignored_before", 0), ("twice", 1)]);
+    assert_eq!(remaining(all, &done), ["ignored_before", "new", "twice"]);
 }
