@@ -1,0 +1,47 @@
+# Each job is one command of `cargo xtask`, which installs what it needs. Together they check what `.ci/run` checks.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  xtask:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-latest
+    # The tests use Debian's packages.
+    container:
+      image: rust:1-bookworm
+      options: --init
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # Pushes have fixed seeds. The nightly run has new ones.
+        command: >-
+          ${{ fromJSON(github.event_name == 'schedule'
+          && '["new-seeds"]'
+          || '["test", "test all stores", "test all lints", "test all promises"]') }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The checks of compatibility read the released commits.
+          fetch-depth: 0
+      - name: Let git read a checkout of another user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup toolchain install && rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.command }}
+      - run: cargo xtask ${{ matrix.command }}
