@@ -65,6 +65,7 @@
 //! troubleshooting.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "tower")]
 pub mod http;

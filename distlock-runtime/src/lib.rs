@@ -1,6 +1,7 @@
 //! Contains the types behind the crate `distlock`. Use that crate: it adds the attribute and the documentation.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
 mod compat;
