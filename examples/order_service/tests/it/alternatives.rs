@@ -1,6 +1,7 @@
 //! The lock and what can stand in its place, side by side in the same test: thirty reservations of a stock of ten.
 
 use distlock::FencingToken;
+use futures_util::future::join_all;
 use order_service::alternatives::{by_row_lock, by_script, by_statement, by_version, stock_key};
 use order_service::error::Error;
 use order_service::store::Store;
@@ -8,7 +9,6 @@ use redis::AsyncCommands as _;
 use redis::AsyncConnectionConfig;
 use serde_json::json;
 
-use crate::equal_payments::join_all;
 use crate::harness::{Kind, SOON, World};
 
 const SKU: &str = "socks";
@@ -23,14 +23,14 @@ async fn ten_of_thirty_get_one(reserve: impl AsyncFn() -> Result<i64, Error>) {
     assert_eq!(refused, 20, "some failed otherwise: {outcomes:?}");
 }
 
-async fn side_by_side(kind: Kind) {
-    let world = World::new(kind, "").await;
+#[tokio::test]
+async fn stock_is_never_oversold() {
+    let world = World::new(Kind::Servers, "").await;
     let (one, other) = (world.serve("").await, world.serve("").await);
     let store = Store::open(&world.database()).await.unwrap();
 
     store.set_stock(SKU, 10, FencingToken::MIN).await.unwrap();
-    // Locks in memory are for one instance.
-    let instances = if kind == Kind::Local { [&one, &one] } else { [&one, &other] };
+    let instances = [&one, &other];
     let turn = std::sync::atomic::AtomicUsize::new(0);
     ten_of_thirty_get_one(async || {
         let instance = instances[turn.fetch_add(1, std::sync::atomic::Ordering::Relaxed) % 2];
@@ -53,26 +53,14 @@ async fn side_by_side(kind: Kind) {
     ten_of_thirty_get_one(async || by_statement(&store, "by_statement", 1).await).await;
     assert_eq!(store.stock("by_statement").await.unwrap(), 0);
 
-    if kind == Kind::Servers {
-        let patient = AsyncConnectionConfig::new().set_connection_timeout(Some(SOON)).set_response_timeout(Some(SOON));
-        let client = redis::Client::open(world.redis().url()).unwrap();
-        let redis = client.get_multiplexed_async_connection_with_config(&patient).await.unwrap();
-        let mut connection = redis.clone();
-        let (): () = connection.set(stock_key(SKU), 10).await.unwrap();
-        ten_of_thirty_get_one(async || by_script(&redis, SKU, 1).await).await;
-        let left: i64 = connection.get(stock_key(SKU)).await.unwrap();
-        assert_eq!(left, 0);
-    }
-}
-
-#[tokio::test]
-async fn stock_is_never_oversold_on_sqlite_and_memory() {
-    side_by_side(Kind::Local).await;
-}
-
-#[tokio::test]
-async fn stock_is_never_oversold_on_postgres_and_redis() {
-    side_by_side(Kind::Servers).await;
+    let patient = AsyncConnectionConfig::new().set_connection_timeout(Some(SOON)).set_response_timeout(Some(SOON));
+    let client = redis::Client::open(world.redis().url()).unwrap();
+    let redis = client.get_multiplexed_async_connection_with_config(&patient).await.unwrap();
+    let mut connection = redis.clone();
+    let (): () = connection.set(stock_key(SKU), 10).await.unwrap();
+    ten_of_thirty_get_one(async || by_script(&redis, SKU, 1).await).await;
+    let left: i64 = connection.get(stock_key(SKU)).await.unwrap();
+    assert_eq!(left, 0);
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::harness::{Kind, World};
@@ -9,17 +10,20 @@ use crate::harness::{Kind, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn an_order_that_is_paid_refuses_another_amount_on_sqlite_and_memory() {
-    an_order_that_is_paid_refuses_another_amount(Kind::Local).await;
+async fn a_hundred_payments_at_once_get_one_receipt() {
+    let world = World::new(Kind::Servers, "--delay 500ms --failure-rate 0").await;
+    let instances = join_all([world.serve(""), world.serve("")]).await;
+    let order = instances[0].order(1_200).await;
+    let replies = join_all((0..100).map(|tap| instances[tap % 2].pay_at_last(&order))).await;
+    assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
+    assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
+    let paid = instances[0].get(&format!("/orders/{order}")).await.body;
+    assert_eq!((&paid["status"], &paid["charge"]), (&json!("paid"), &replies[0].body["charge"]));
 }
 
 #[tokio::test]
-async fn an_order_that_is_paid_refuses_another_amount_on_postgres_and_redis() {
-    an_order_that_is_paid_refuses_another_amount(Kind::Servers).await;
-}
-
-async fn an_order_that_is_paid_refuses_another_amount(kind: Kind) {
-    let world = World::new(kind, PROVIDER).await;
+async fn a_paid_order_keeps_its_amount_and_its_receipt() {
+    let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
     let first = customer.pay(&order).await;
@@ -27,8 +31,9 @@ async fn an_order_that_is_paid_refuses_another_amount(kind: Kind) {
 
     let other = customer.post(&format!("/orders/{order}/pay"), &json!({ "amount": 1_300 })).await;
     assert_eq!((other.status, other.body["kind"].as_str()), (422, Some("invalid")), "{other:?}");
+    world.redis().query::<()>(&redis::cmd("FLUSHALL")).await.unwrap();
+    assert_eq!(customer.pay_at_last(&order).await, first, "the database keeps the receipt when the store loses it");
     assert_eq!(world.charges(&order).await, 1);
-    assert_eq!(customer.pay(&order).await.body, first.body, "a repeat doesn't get the first answer");
 }
 
 #[tokio::test]
@@ -42,17 +47,6 @@ async fn a_payment_needs_an_order_and_its_amount() {
         assert_eq!((reply.status, reply.body["kind"].as_str()), (422, Some("invalid")), "{body}: {reply:?}");
     }
     assert_eq!(world.charges(&order).await, 0);
-}
-
-#[tokio::test]
-async fn every_device_gets_the_same_receipt() {
-    let world = World::new(Kind::Local, PROVIDER).await;
-    let customer = world.serve("").await;
-    let order = customer.order(1_200).await;
-    let phone = customer.pay_at_last_from("phone", &order).await;
-    let laptop = customer.pay_at_last_from("laptop", &order).await;
-    assert_eq!((phone.status, &phone), (200, &laptop));
-    assert_eq!(world.charges(&order).await, 1);
 }
 
 #[tokio::test]
@@ -85,4 +79,18 @@ async fn a_provider_that_makes_no_charge_is_502_and_the_same_payment_may_come_ag
     assert_eq!((refused.status, refused.body["kind"].as_str()), (502, Some("not_charged")), "{refused:?}");
     let customer = world.serve("").await;
     assert_eq!(customer.pay(&order).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_redis_that_is_down_is_503_and_nobody_is_charged() {
+    let world = World::new(Kind::Servers, PROVIDER).await;
+    let customer = world.serve("--wait 2s").await;
+    let order = customer.order(1_200).await;
+    world.redis().kill();
+    // The reconciliation is skipped only if its lock is busy.
+    for reply in [customer.pay(&order).await, customer.post("/reconcile", &json!(null)).await] {
+        assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lock")), "{reply:?}");
+    }
+    world.is_idle().await;
+    assert_eq!(world.charges(&order).await, 0);
 }

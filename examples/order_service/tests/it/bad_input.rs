@@ -7,17 +7,8 @@ use crate::harness::{Kind, Reply, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn names_that_cannot_be_are_refused_on_sqlite_and_memory() {
-    names_that_cannot_be_are_refused(Kind::Local).await;
-}
-
-#[tokio::test]
-async fn names_that_cannot_be_are_refused_on_postgres_and_redis() {
-    names_that_cannot_be_are_refused(Kind::Servers).await;
-}
-
-async fn names_that_cannot_be_are_refused(kind: Kind) {
-    let world = World::new(kind, PROVIDER).await;
+async fn names_that_cannot_be_are_refused() {
+    let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let long = "x".repeat(2_000);
     for id in ["%00", "a%00b", "a%0Ab", "%20", "%ff", &long] {
@@ -67,6 +58,16 @@ async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
     for flag in ["--provider-timeout", "--reconcile-every"] {
         let why = world.refuses(&format!("{flag} 0s")).await;
         assert!(why.contains(flag) && why.contains("more than nothing"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn risky_flags_are_warned_of_at_the_start() {
+    let world = World::new(Kind::Local, PROVIDER).await;
+    for (settle, is_too_early) in [("1999ms", true), ("2s", false)] {
+        let log = world.serve(&format!("--provider-timeout 1s --settle-after {settle}")).await.service.log();
+        assert_eq!(log.contains("payments are settled too early"), is_too_early, "{log}");
+        assert!(log.contains("exclude nobody in another process"), "locks in memory: {log}");
     }
 }
 

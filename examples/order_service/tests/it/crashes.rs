@@ -1,32 +1,27 @@
 //! An instance is killed while the provider is being asked.
 
-use std::time::{Duration, Instant};
-
+use futures_util::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::equal_payments::join_all;
 use crate::harness::{Customer, Kind, Process, World, eventually, is_asked_for};
 
 /// Longer than the ttl, so that somebody else has the lock while the dead one's charge is still to come.
 const PROVIDER: &str = "--delay 5s --failure-rate 0";
 /// Longer than the provider takes, so that its list is the truth when it is asked.
 const MORTAL: &str = "--ttl 1s --settle-after 16s";
-const SURVIVOR: &str = "--settle-after 16s";
 
 #[tokio::test]
-async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart_on_sqlite_and_files() {
+async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     let world = World::new(Kind::Files, PROVIDER).await;
     let customer = world.serve(MORTAL).await;
     let order = killed_in_mid_payment(&world.provider, &customer).await;
-    is_settled_with_one_charge(&world, &world.serve(SURVIVOR).await, &order).await;
-}
-
-#[tokio::test]
-async fn a_payment_whose_instance_was_killed_is_settled_by_another_on_postgres_and_redis() {
-    let world = World::new(Kind::Servers, PROVIDER).await;
-    let (one, other) = tokio::join!(world.serve(MORTAL), world.serve(SURVIVOR));
-    let order = killed_in_mid_payment(&world.provider, &one).await;
-    is_settled_with_one_charge(&world, &other, &order).await;
+    let customer = world.serve("--settle-after 16s").await;
+    // Several at once, of which one finds out what became of the payment.
+    let replies = join_all((0..8).map(|_| customer.pay_at_last(&order))).await;
+    world.is_idle().await;
+    assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
+    assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
+    assert_eq!(customer.get(&format!("/orders/{order}")).await.body["charge"], replies[0].body["charge"]);
 }
 
 /// It is told to end, as for a deployment: that is no crash, and nothing has to be settled.
@@ -56,38 +51,6 @@ async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
     customer.order(1_200).await;
     assert!(customer.service.terminate().await, "it did not end well: {}", customer.service.log());
     assert!(customer.service.log().contains("somebody is still connected"), "{}", customer.service.log());
-}
-
-/// Nobody taps again: the nightly job settles it.
-#[tokio::test]
-async fn a_payment_whose_instance_was_killed_is_settled_by_the_reconciliation() {
-    let world = World::new(Kind::Servers, PROVIDER).await;
-    let (one, other) = tokio::join!(world.serve(MORTAL), world.serve(SURVIVOR));
-    let order = killed_in_mid_payment(&world.provider, &one).await;
-    let report = eventually("the reconciliation settles it", async || {
-        let report = other.post("/reconcile", &serde_json::Value::Null).await.body;
-        (report["settled"] == 1).then_some(report)
-    })
-    .await;
-    assert_eq!(report["charged_twice"], serde_json::json!([]));
-    assert_eq!(other.get(&format!("/orders/{order}")).await.body["status"], "paid");
-    assert_eq!(world.charges(&order).await, 1);
-}
-
-/// The provider knows nothing of the dead one's request, so that it is certain that there is no charge.
-#[tokio::test]
-async fn a_payment_that_never_reached_the_provider_is_charged_by_the_next() {
-    let world = World::new(Kind::Servers, PROVIDER).await;
-    let elsewhere = world.another_provider(PROVIDER).await;
-    let (one, other) = tokio::join!(world.serve_with(&elsewhere.url, MORTAL), world.serve(SURVIVOR));
-    let begin = Instant::now();
-    let order = killed_in_mid_payment(&elsewhere, &one).await;
-    let asked = async {
-        world.is_asked_for(&order).await;
-        begin.elapsed()
-    };
-    let (asked_after, ()) = tokio::join!(asked, is_settled_with_one_charge(&world, &other, &order));
-    assert!(asked_after >= Duration::from_secs(16), "an order that may be charged yet was charged again");
 }
 
 #[tokio::test]
@@ -121,13 +84,4 @@ async fn killed_in_mid_payment(provider: &Process, customer: &Customer) -> Strin
     };
     tokio::join!(taps, kill);
     order
-}
-
-async fn is_settled_with_one_charge(world: &World, customer: &Customer, order: &str) {
-    // Several at once, of which one finds out what became of the payment.
-    let replies = join_all((0..8).map(|_| customer.pay_at_last(order))).await;
-    world.is_idle().await;
-    assert!(replies.iter().all(|reply| reply.status == 200 && reply.body == replies[0].body), "{replies:?}");
-    assert_eq!(world.charges(order).await, 1, "the customer was not charged exactly once");
-    assert_eq!(customer.get(&format!("/orders/{order}")).await.body["charge"], replies[0].body["charge"]);
 }

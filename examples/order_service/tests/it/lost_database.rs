@@ -1,8 +1,8 @@
 //! The database goes down, or hangs.
 
+use futures_util::future::join_all;
 use sqlx::Connection as _;
 
-use crate::equal_payments::join_all;
 use crate::harness::{Gate, Kind, Reply, World};
 
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
@@ -14,7 +14,7 @@ async fn a_database_that_goes_down_in_mid_payment_is_503() {
     let order = customer.order(1_200).await;
     let gate = Gate::close(&world.database()).await;
     let cut_off = async {
-        gate.is_waited_at_by(1).await;
+        gate.is_waited_at().await;
         gate.cut_off().await;
     };
     let (reply, ()) = tokio::join!(customer.pay(&order), cut_off);

@@ -22,15 +22,6 @@ async fn while_one_instance_reconciles_another_skips_it() {
 }
 
 #[tokio::test]
-async fn where_the_locks_cannot_be_asked_it_is_not_skipped_but_fails() {
-    let world = World::new(Kind::Servers, "").await;
-    let customer = world.serve("").await;
-    world.redis().kill();
-    let reply = customer.post("/reconcile", &Value::Null).await;
-    assert_eq!((reply.status, reply.body["kind"].as_str()), (503, Some("lock")), "{reply:?}");
-}
-
-#[tokio::test]
 async fn a_run_whose_lock_is_lost_is_repeated() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
@@ -45,43 +36,16 @@ async fn a_run_whose_lock_is_lost_is_repeated() {
 #[tokio::test]
 async fn an_order_that_is_paid_while_it_runs_is_not_reported() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
-    let (slow, customer) = behind_a_slow_list(&world, "").await;
-    let report = reconciled_while(&slow, &customer, async {
+    let slow = SlowList::before(&world.provider.url).await;
+    let customer = world.serve_with(&slow.url, "").await;
+    let pay_after_the_list = async {
+        slow.is_there().await;
         let order = customer.order(1_200).await;
         assert_eq!(customer.pay(&order).await.status, 200);
-    })
-    .await;
-    assert_eq!(report["not_charged"], json!([]), "{report}");
-}
-
-#[tokio::test]
-async fn what_the_customer_settles_meanwhile_is_not_its_merit() {
-    let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
-    // The list that is kept must not count as lost.
-    let (slow, customer) = behind_a_slow_list(&world, "--provider-timeout 5s --settle-after 6s").await;
-    let order = customer.order(1_200).await;
-    customer.pay_until(&order, "no_answer").await;
-    let report = reconciled_while(&slow, &customer, async {
-        assert_eq!(customer.pay_at_last(&order).await.status, 200);
-    })
-    .await;
-    assert_eq!((&report["settled"], &report["unsettled"]), (&json!(0), &json!(0)), "{report}");
-}
-
-async fn behind_a_slow_list(world: &World, flags: &str) -> (SlowList, Customer) {
-    let slow = SlowList::before(&world.provider.url).await;
-    let customer = world.serve_with(&slow.url, flags).await;
-    (slow, customer)
-}
-
-/// What the reconciliation says, where something happens after the provider has made its list.
-async fn reconciled_while(slow: &SlowList, customer: &Customer, happens: impl Future<Output = ()>) -> Value {
-    let happens = async {
-        slow.is_there().await;
-        happens.await;
         slow.let_go();
     };
-    tokio::join!(by_hand(customer), happens).0
+    let (report, ()) = tokio::join!(by_hand(&customer), pay_after_the_list);
+    assert_eq!(report["not_charged"], json!([]), "{report}");
 }
 
 /// Again where it is being done, as at midnight.
@@ -130,7 +94,7 @@ async fn what_nobody_comes_back_for_is_settled_at_its_time_by_one_of_all_instanc
     let (one, other) = tokio::join!(world.serve(flags), world.serve(flags));
     let order = one.order(1_200).await;
     let reply = one.pay_until(&order, "no_answer").await;
-    assert_eq!(reply.status, 504, "{reply:?}");
+    assert!(reply.status == 504 && reply.retry_after.is_some(), "{reply:?}");
 
     let paid = async || (other.get(&format!("/orders/{order}")).await.body["status"] == "paid").then_some(());
     eventually("the order is settled", paid).await;

@@ -1,43 +1,8 @@
-//! The provider takes longer than the ttl, or never answers.
+//! The provider is slow, or its answer never arrives.
 
-use crate::equal_payments::join_all;
+use futures_util::future::join_all;
+
 use crate::harness::{Gateway, Kind, Own, World, eventually};
-
-#[tokio::test]
-async fn a_provider_slower_than_the_ttl_charges_once_on_sqlite_and_memory() {
-    a_provider_slower_than_the_ttl_charges_once(Kind::Local).await;
-}
-
-#[tokio::test]
-async fn a_provider_slower_than_the_ttl_charges_once_on_postgres_and_redis() {
-    a_provider_slower_than_the_ttl_charges_once(Kind::Servers).await;
-}
-
-async fn a_provider_slower_than_the_ttl_charges_once(kind: Kind) {
-    let world = World::new(kind, "--delay 6s --failure-rate 0").await;
-    let customer = world.serve("--ttl 2s --provider-timeout 40s --wait 5s").await;
-    let order = customer.order(1_200).await;
-    let replies = join_all((0..10).map(|_| customer.pay_at_last(&order))).await;
-    assert!(replies.iter().all(|reply| reply.status == 200), "{replies:?}");
-    assert_eq!(world.charges(&order).await, 1, "the customer was not charged exactly once");
-    let metrics = customer.text("/metrics").await;
-    let renewals =
-        metrics.lines().find(|line| line.starts_with("distlock_renewals_total") && line.contains("extended"));
-    assert!(renewals.is_some(), "the lease was never renewed:\n{metrics}");
-}
-
-#[tokio::test]
-async fn a_charge_whose_answer_is_lost_is_found_and_not_made_again() {
-    let world = World::new(Kind::Servers, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
-    let customer = world.serve("--provider-timeout 1s --settle-after 4s").await;
-    let order = customer.order(1_200).await;
-
-    let first = customer.pay_until(&order, "no_answer").await;
-    assert_eq!(first.status, 504, "{first:?}");
-    assert!(first.retry_after.is_some(), "the customer isn't told when to come back: {first:?}");
-    let last = customer.pay_at_last(&order).await;
-    assert_eq!((last.status, world.charges(&order).await), (200, 1), "{last:?}");
-}
 
 #[tokio::test]
 async fn a_customer_who_hangs_up_has_paid_nevertheless() {

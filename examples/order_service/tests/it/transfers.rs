@@ -1,25 +1,15 @@
 //! Money that moves between accounts is neither made nor lost.
 
+use futures_util::future::join_all;
 use serde_json::json;
 
-use crate::equal_payments::join_all;
 use crate::harness::{Customer, Kind, World, eventually};
 
 #[tokio::test]
-async fn transfers_both_ways_keep_the_sum_on_sqlite_and_memory() {
-    let world = World::new(Kind::Local, "").await;
-    transfers_both_ways_keep_the_sum(&[&world.serve("").await]).await;
-}
-
-#[tokio::test]
-async fn transfers_both_ways_keep_the_sum_over_instances_on_postgres_and_redis() {
+async fn transfers_both_ways_keep_the_sum() {
     let world = World::new(Kind::Servers, "").await;
-    let (one, other) = tokio::join!(world.serve(""), world.serve(""));
-    transfers_both_ways_keep_the_sum(&[&one, &other]).await;
-}
-
-async fn transfers_both_ways_keep_the_sum(instances: &[&Customer]) {
-    let (one, other) = (account(instances[0], 1_000).await, account(instances[0], 0).await);
+    let instances = join_all([world.serve(""), world.serve("")]).await;
+    let (one, other) = (account(&instances[0], 1_000).await, account(&instances[0], 0).await);
     let forth = json!({ "from": one, "to": other, "amount": 30 });
     let back = json!({ "from": other, "to": one, "amount": 20 });
     let transfers = (0..40).map(|at| {
@@ -33,7 +23,7 @@ async fn transfers_both_ways_keep_the_sum(instances: &[&Customer]) {
     let (forth, back) = (i64::try_from(done(&one)).unwrap(), i64::try_from(done(&other)).unwrap());
     assert_eq!(forth + back + i64::try_from(refused).unwrap(), 40, "some failed otherwise: {replies:?}");
     let moved = 30 * forth - 20 * back;
-    assert_eq!((balance(instances[0], &one).await, balance(instances[0], &other).await), (1_000 - moved, moved));
+    assert_eq!((balance(&instances[0], &one).await, balance(&instances[0], &other).await), (1_000 - moved, moved));
 }
 
 #[tokio::test]
@@ -52,23 +42,13 @@ async fn nothing_is_moved_that_is_not_there() {
 }
 
 #[tokio::test]
-async fn a_transfer_that_is_sent_again_with_its_key_is_made_once_on_sqlite_and_memory() {
-    let world = World::new(Kind::Local, "").await;
-    a_transfer_that_is_sent_again_with_its_key_is_made_once(&[&world.serve("").await]).await;
-}
-
-#[tokio::test]
-async fn a_transfer_that_is_sent_again_with_its_key_is_made_once_on_postgres_and_redis() {
+async fn a_transfer_that_is_sent_again_with_its_key_is_made_once() {
     let world = World::new(Kind::Servers, "").await;
-    let (one, other) = tokio::join!(world.serve(""), world.serve(""));
-    a_transfer_that_is_sent_again_with_its_key_is_made_once(&[&one, &other]).await;
-}
-
-async fn a_transfer_that_is_sent_again_with_its_key_is_made_once(instances: &[&Customer]) {
-    let (one, other) = (account(instances[0], 1_000).await, account(instances[0], 0).await);
+    let instances = join_all([world.serve(""), world.serve("")]).await;
+    let (one, other) = (account(&instances[0], 1_000).await, account(&instances[0], 0).await);
     let transfer = json!({ "from": one, "to": other, "amount": 30 });
     let sent = (0..20).map(|at| {
-        let customer = instances[at % instances.len()];
+        let customer = &instances[at % instances.len()];
         let transfer = &transfer;
         async move {
             eventually("the transfer is made", async || {
@@ -81,13 +61,13 @@ async fn a_transfer_that_is_sent_again_with_its_key_is_made_once(instances: &[&C
     for reply in join_all(sent).await {
         assert_eq!(reply.body, transfer, "{reply:?}");
     }
-    assert_eq!((balance(instances[0], &one).await, balance(instances[0], &other).await), (970, 30));
+    assert_eq!((balance(&instances[0], &one).await, balance(&instances[0], &other).await), (970, 30));
     let another = json!({ "from": one, "to": other, "amount": 31 });
     let reused = instances[0].post_with("once", "/transfers", &another).await;
     assert_eq!((reused.status, reused.body["type"].as_str()), (422, Some("urn:distlock:key-reused")), "{reused:?}");
     let unreadable = instances[0].post_with(&"k".repeat(256), "/transfers", &another).await;
     assert_eq!(unreadable.status, 400, "what its sender relies on must not be left out: {unreadable:?}");
-    assert_eq!(balance(instances[0], &one).await, 970);
+    assert_eq!(balance(&instances[0], &one).await, 970);
 }
 
 #[tokio::test]

@@ -39,24 +39,15 @@ impl Customer {
 
     /// The same. Returns `Err` if the instance is not there, or goes away meanwhile.
     pub(crate) async fn try_to_pay(&self, order: &str) -> reqwest::Result<Reply> {
-        self.try_to_pay_from("phone", order).await
-    }
-
-    async fn try_to_pay_from(&self, device: &str, order: &str) -> reqwest::Result<Reply> {
         let request = self.http.post(format!("{}/orders/{order}/pay", self.service.url));
-        reply(request.header("Idempotency-Key", device).json(&json!({ "amount": 1_200 })).send().await?).await
+        reply(request.json(&json!({ "amount": 1_200 })).send().await?).await
     }
 
     /// Taps until there is a final answer, as a patient customer's app does.
     pub(crate) async fn pay_at_last(&self, order: &str) -> Reply {
-        self.pay_at_last_from("phone", order).await
-    }
-
-    /// The same on a device that has an idempotency key of its own. Only the weaker kinds of protection look at it.
-    pub(crate) async fn pay_at_last_from(&self, device: &str, order: &str) -> Reply {
         let begin = Instant::now();
         loop {
-            let reply = self.try_to_pay_from(device, order).await.unwrap();
+            let reply = self.pay(order).await;
             if reply.retry_after.is_none() && !matches!(reply.status, 502..=504) {
                 return reply;
             }

@@ -27,11 +27,11 @@ impl Gate {
         Gate(connection)
     }
 
-    pub(crate) async fn is_waited_at_by(&self, count: i64) {
-        eventually("payments stand at the gate", async || {
+    pub(crate) async fn is_waited_at(&self) {
+        eventually("a payment stands at the gate", async || {
             let waiting: i64 =
                 sqlx::query_scalar(&format!("SELECT COUNT(*) {WAITING}")).fetch_one(&self.0).await.unwrap();
-            (waiting == count).then_some(())
+            (waiting == 1).then_some(())
         })
         .await;
     }

@@ -35,7 +35,7 @@ impl World {
         let folder = tempfile::Builder::new().prefix("orders-").tempdir().unwrap();
         let (redis, postgres) = match kind {
             Kind::Local | Kind::Files => (None, None),
-            Kind::Servers => (Some(durable_redis().await), Some(Database::create().await)),
+            Kind::Servers => (Some(Server::start().await), Some(Database::create().await)),
         };
         let provider = Process::start(folder.path(), words("provider", provider)).await;
         let locks = match &redis {
@@ -117,11 +117,6 @@ impl World {
     pub(crate) async fn is_idle(&self) {
         eventually("the provider is idle", async || under_way(&self.provider).await.is_empty().then_some(())).await;
     }
-}
-
-/// Starts a Redis that keeps its data if it is killed. Only a crash of the machine would need `fsync`.
-async fn durable_redis() -> Server {
-    Server::options().directive("appendonly", "yes").directive("appendfsync", "no").start().await
 }
 
 /// Waits until a provider has been asked for a charge, and is at it.
