@@ -29,6 +29,7 @@ mod runtimes;
 mod secrets;
 pub(crate) mod sentinel;
 mod shared;
+mod store;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 mod transient_faults;

@@ -7,8 +7,6 @@ mod topology;
 mod operations;
 mod transport;
 mod protocol;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 

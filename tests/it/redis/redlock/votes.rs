@@ -24,6 +24,19 @@ async fn a_finished_attempt_sets_nothing_later() {
 }
 
 #[tokio::test]
+async fn the_votes_of_a_dropped_call_are_undone() {
+    let five = Five::start().await;
+    let manager = over(&five.links).await;
+    five.fail(Fault::LostAnswers, 5);
+    tokio::select! {
+        outcome = manager.lock("k").acquire() => panic!("the call has ended without answers: {outcome:?}"),
+        () = until_on_all(&five.servers, "k") => {}
+    }
+    five.recover(Fault::LostAnswers, 5).await;
+    is_free(&five.servers, "k").await;
+}
+
+#[tokio::test]
 async fn a_vote_that_arrives_after_the_release_is_undone() {
     let five = Five::start().await;
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT)).await;
