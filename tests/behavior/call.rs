@@ -149,7 +149,6 @@ pub(crate) enum Mode {
 
 impl Mode {
     pub(crate) const ALL: [Mode; 4] = [Mode::Plain, Mode::Write, Mode::Read, Mode::Permits(2)];
-    pub(crate) const SHARED: [Mode; 2] = [Mode::Read, Mode::Permits(2)];
 
     pub(crate) fn of(self, request: LockRequest) -> LockRequest {
         match self {

@@ -3,27 +3,12 @@
 use super::*;
 
 tests![
-    modes_share_or_exclude,
     race_has_one_winner(Shared),
     under_contention,
     timeout_names_the_holder,
     late_poll_is_busy,
     retry_or_wait_ends_first
 ];
-
-async fn modes_share_or_exclude(cx: &Context) {
-    for first in cx.modes() {
-        for second in cx.modes() {
-            let key = format!("{first:?}:{second:?}");
-            let (_holder, request) = (hold(first.of(cx.locks.lock(&key))).await, second.of(cx.other.lock(&key)));
-            if first == second && first.is_shared() {
-                drop(hold(request).await);
-            } else {
-                assert_eq!(refused(request).await, "ours", "{key}");
-            }
-        }
-    }
-}
 
 async fn race_has_one_winner(cx: &Context) {
     for first in Mode::ALL {

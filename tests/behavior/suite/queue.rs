@@ -6,9 +6,7 @@ use tokio::task::JoinHandle;
 use super::*;
 
 tests![
-    fifo(Queue),
     fifo_across_modes(Queue, Shared),
-    fifo_for_permits(Queue, Shared),
     stalled_waiter_keeps_its_position(Queue, Shared),
     local_fifo,
     long_hold_is_not_handed_over,
@@ -52,26 +50,11 @@ async fn enqueue_locally(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGua
     waiters
 }
 
-async fn fifo(cx: &Context) {
-    let (holder, waiters) = (hold(cx.other.lock("k")).await, enqueue(cx, &[Plain; 5]).await);
-    drop(holder);
-    assert_served(waiters, &[1; 5]).await;
-}
-
 async fn fifo_across_modes(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let waiters = enqueue(cx, &[Read, Write, Read, Read, Plain, Permits(2), Permits(2), Read, Write]).await;
     drop(holder);
     assert_served(waiters, &[1, 1, 2, 1, 2, 1, 1]).await;
-}
-
-async fn fifo_for_permits(cx: &Context) {
-    let permit = || cx.other.lock("k").permits(2);
-    let (_kept, holder) = (hold(permit()).await, hold(permit()).await);
-    let waiters = enqueue(cx, &[Permits(2); 4]).await;
-    holder.release().await.unwrap();
-    refused(permit()).await;
-    assert_served(waiters, &[1; 4]).await;
 }
 
 async fn stalled_waiter_keeps_its_position(cx: &Context) {

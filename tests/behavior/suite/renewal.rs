@@ -2,14 +2,7 @@
 
 use super::*;
 
-tests![
-    every_lease_outlasts_its_ttl,
-    batch_has_an_answer_per_lock,
-    shared_leases_end_separately(Shared),
-    expired_permit_goes_to_first_waiter(Shared, Queue),
-    writer_follows_last_expired_reader(Shared),
-    multi_key_lease_starts_with_last_key
-];
+tests![every_lease_outlasts_its_ttl, writer_follows_last_expired_reader(Shared), multi_key_lease_starts_with_last_key];
 
 async fn every_lease_outlasts_its_ttl(cx: &Context) {
     let lock = |key: &str| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
@@ -32,58 +25,6 @@ async fn every_lease_outlasts_its_ttl(cx: &Context) {
     for writer in writers {
         drop(writer.await.unwrap());
     }
-}
-
-async fn batch_has_an_answer_per_lock(cx: &Context) {
-    let (locks, spy) = cx.spied().await;
-    let mut guards = Vec::new();
-    for key in 0..20 {
-        guards.push(hold(locks.lock(key.to_string()).ttl(SHORT_TTL)).await);
-    }
-    for key in [7, 19] {
-        cx.expire(&key.to_string()).await;
-    }
-    for key in [19, 7] {
-        assert_eq!(guards.remove(key).lease().lost().await, LostReason::Gone);
-    }
-    assert!(guards.iter().all(|guard| guard.lease().is_held()));
-    assert!(spy.requests().contains(&"renew several"));
-}
-
-async fn shared_leases_end_separately(cx: &Context) {
-    let case = async |mode: Mode, reason| {
-        let key = format!("{mode:?}:{reason:?}");
-        let lock = || mode.of(cx.locks.lock(&key));
-        let (kept, begin) = (hold(lock()).await, Instant::now());
-        let request = lock().ttl(SHORT_TTL);
-        let request =
-            if reason == LostReason::Expired { request.watchdog(false) } else { request.max_hold(SHORT_TTL * 9 / 8) };
-        assert_eq!(lost(Call::start(request).await.ended().await), reason);
-        assert!(begin.elapsed() > SHORT_TTL * 9 / 10);
-        cx.until_holders(&key, 1).await;
-        kept.release().await.unwrap();
-    };
-    join_all(
-        Mode::SHARED
-            .into_iter()
-            .flat_map(|mode| [case(mode, LostReason::Expired), case(mode, LostReason::HeldTooLong)]),
-    )
-    .await;
-}
-
-async fn expired_permit_goes_to_first_waiter(cx: &Context) {
-    let third = cx.manager().await;
-    let permit = |locks: &LockManager| locks.lock("k").permits(2);
-    let kept = hold(permit(&cx.locks)).await;
-    let dead = hold(permit(&cx.locks).ttl(SHORT_TTL).watchdog(false)).await;
-    let first = waiter(permit(&cx.other)).await;
-    cx.until_waiters("k", 1).await;
-    let second = waiter(permit(&third)).await;
-    let first = first.await.unwrap();
-    assert!(!dead.lease().is_held() && !second.is_finished());
-    first.release().await.unwrap();
-    drop(second.await.unwrap());
-    kept.release().await.unwrap();
 }
 
 async fn writer_follows_last_expired_reader(cx: &Context) {

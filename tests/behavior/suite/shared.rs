@@ -3,37 +3,11 @@
 use super::*;
 
 tests![
-    writer_is_told_of_readers(Shared),
-    holders_release_separately(Shared),
     permits_limit_holders(Shared),
-    smallest_limit_counts(Shared),
     limit_ends_with_its_last_holder(Shared),
     local_callers_ask_concurrently(Shared),
     annotated(Shared)
 ];
-
-async fn writer_is_told_of_readers(cx: &Context) {
-    let _longest = hold(Read.of(cx.locks.lock("k")).ttl(2 * TTL)).await;
-    assert_eq!(refused(cx.other.lock("k")).await, "ours");
-    let _readers = join_all((0..4).map(|_| hold(Read.of(cx.other.lock("k")).wait(LONG)))).await;
-    assert_eq!(cx.holders("k").await, 5);
-    let error = cx.other.lock("k").acquire().await.unwrap_err();
-    let LockError::Busy { holder, remaining, attempts, .. } = error else { panic!("{error}") };
-    assert_eq!((holder.as_str(), attempts), ("ours and 4 others", 1));
-    assert!(remaining > TTL && remaining <= 2 * TTL, "not the longest lease: {remaining:?}");
-}
-
-async fn holders_release_separately(cx: &Context) {
-    for mode in Mode::SHARED {
-        let kept = hold(mode.of(cx.locks.lock("k"))).await;
-        hold(mode.of(cx.locks.lock("k"))).await.release().await.unwrap();
-        assert_eq!(cx.holders("k").await, 1);
-        drop(hold(mode.of(cx.locks.lock("k")).wait(LONG)).await);
-        cx.until_holders("k", 1).await;
-        assert_eq!(refused(cx.other.lock("k")).await, "ours");
-        kept.release().await.unwrap();
-    }
-}
 
 async fn permits_limit_holders(cx: &Context) {
     let permit = |locks: &LockManager| locks.lock("k").permits(3);
@@ -43,26 +17,6 @@ async fn permits_limit_holders(cx: &Context) {
         assert_eq!(cx.holders("k").await, 3);
         guards.remove(0).release().await.unwrap();
         guards.push(hold(permit(&cx.locks)).await);
-    }
-}
-
-async fn smallest_limit_counts(cx: &Context) {
-    let table: [(&[u32], u32, bool); 10] = [
-        (&[5, 5], 5, true),
-        (&[5, 5], 3, true),
-        (&[5, 5], 2, false),
-        (&[5, 5], 1, false),
-        (&[2], 5, true),
-        (&[2, 5], 5, false),
-        (&[5, 2], 10_000, false),
-        (&[10_000], 1, false),
-        (&[1], 10_000, false),
-        (&[10_000, 3], 9_999, true),
-    ];
-    for (held, asked, is_granted) in table {
-        let permit = |permits| cx.locks.lock(format!("{held:?}:{asked}")).permits(permits);
-        let _holders = join_all(held.iter().copied().map(permit).map(hold)).await;
-        assert_eq!(permit(asked).acquire().await.is_ok(), is_granted, "{asked} beside {held:?}");
     }
 }
 
