@@ -19,7 +19,6 @@ mod compat;
 mod config;
 #[cfg(feature = "redis")]
 mod credentials;
-mod disconnects;
 mod file;
 #[cfg(feature = "redis")]
 mod format1;

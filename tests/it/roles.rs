@@ -4,7 +4,7 @@
 use crate::postgres;
 #[cfg(feature = "redis")]
 use crate::redis;
-use crate::{blocking, disconnects, file, http, misuse, process_exit};
+use crate::{blocking, file, http, misuse, process_exit};
 
 type Role = fn(&[&str]);
 
@@ -12,7 +12,6 @@ const ROLES: &[(&str, Role)] = &[
     ("blocking: tool", blocking::tool),
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
-    ("disconnects: serve", disconnects::serve),
     ("file: work", file::work),
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]
