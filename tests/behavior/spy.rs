@@ -157,37 +157,8 @@ impl fmt::Debug for Spy {
 
 #[deny(clippy::missing_trait_methods)]
 impl Store for Spy {
-    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        self.inner.check(lock)
-    }
-
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        self.inner.connect()
-    }
-
-    fn shard(&self, key: &str) -> Option<Shard> {
-        self.inner.shard(key)
-    }
-
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        self.inner.ping(lock)
-    }
-
-    fn may_overtake(&self) -> bool {
-        self.inner.may_overtake()
-    }
-
-    fn longest_result(&self) -> usize {
-        self.inner.longest_result()
-    }
-
-    fn schema(&self) -> Option<Arc<str>> {
-        self.inner.schema()
-    }
-
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        self.inner.migrate()
-    }
+    harness::forward_store!(inner: check, connect, shard, ping, may_overtake, longest_result, schema, migrate);
+    harness::forward_store!(inner: status, list, list_marks, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         self.note(locks, Caller::Other);
@@ -235,29 +206,5 @@ impl Store for Spy {
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
         Box::pin(async move { self.send("forget", self.inner.forget(lock)).await? })
-    }
-
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        self.inner.status(lock)
-    }
-
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        self.inner.list(prefix, timeout)
-    }
-
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.inner.list_marks(prefix, timeout)
-    }
-
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        self.inner.revoke(lock)
-    }
-
-    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        self.inner.diagnose(timeout)
-    }
-
-    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        self.inner.run_in_background(lost)
     }
 }

@@ -12,6 +12,7 @@ pub mod etcd;
 pub mod eventually;
 pub mod faketime;
 pub mod folder;
+mod forward;
 pub mod faults;
 pub mod holders;
 pub mod inspect;

@@ -129,13 +129,8 @@ fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
 impl Store for ClientStore {
-    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        self.store.check(lock)
-    }
-
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        self.store.connect()
-    }
+    harness::forward_store!(store: check, connect, shard, ping, may_overtake, longest_result, schema, migrate);
+    harness::forward_store!(store: fencing_token, forget, status, list, list_marks, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
@@ -189,67 +184,11 @@ impl Store for ClientStore {
         })
     }
 
-    fn shard(&self, key: &str) -> Option<Shard> {
-        self.store.shard(key)
-    }
-
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        self.store.ping(lock)
-    }
-
-    fn may_overtake(&self) -> bool {
-        self.store.may_overtake()
-    }
-
-    fn longest_result(&self) -> usize {
-        self.store.longest_result()
-    }
-
-    fn schema(&self) -> Option<Arc<str>> {
-        self.store.schema()
-    }
-
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        self.store.migrate()
-    }
-
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        self.store.fencing_token(lock)
-    }
-
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         if self.has(Plant::MarkNotRead).is_some() && lock.key.ends_with(MARK) {
             return Box::pin(async { Ok(None) });
         }
         self.store.result(lock)
-    }
-
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        self.store.forget(lock)
-    }
-
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        self.store.status(lock)
-    }
-
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        self.store.list(prefix, timeout)
-    }
-
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.store.list_marks(prefix, timeout)
-    }
-
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        self.store.revoke(lock)
-    }
-
-    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        self.store.diagnose(timeout)
-    }
-
-    fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        self.store.run_in_background(lost)
     }
 }
 

@@ -1,0 +1,54 @@
+//! Forwards methods of `distlock::store::Store`, for tests that wrap a store.
+
+/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards these methods to the field `inner`.
+///
+/// The caller imports the types of their signatures, because this crate doesn't depend on distlock.
+#[macro_export]
+#[rustfmt::skip]
+macro_rules! forward_store {
+    ($inner:ident: $($method:ident),+) => { $($crate::forward_store!(@$method $inner);)+ };
+    (@check $inner:ident) => {
+        fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> { self.$inner.check(lock) }
+    };
+    (@connect $inner:ident) => { fn connect(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.connect() } };
+    (@shard $inner:ident) => { fn shard(&self, key: &str) -> Option<Shard> { self.$inner.shard(key) } };
+    (@ping $inner:ident) => {
+        fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> { self.$inner.ping(lock) }
+    };
+    (@may_overtake $inner:ident) => { fn may_overtake(&self) -> bool { self.$inner.may_overtake() } };
+    (@longest_result $inner:ident) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
+    (@schema $inner:ident) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
+    (@migrate $inner:ident) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };
+    (@fencing_token $inner:ident) => {
+        fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+            self.$inner.fencing_token(lock)
+        }
+    };
+    (@forget $inner:ident) => {
+        fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> { self.$inner.forget(lock) }
+    };
+    (@status $inner:ident) => {
+        fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+            self.$inner.status(lock)
+        }
+    };
+    (@list $inner:ident) => {
+        fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> { self.$inner.list(prefix, timeout) }
+    };
+    (@list_marks $inner:ident) => {
+        fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+            self.$inner.list_marks(prefix, timeout)
+        }
+    };
+    (@revoke $inner:ident) => {
+        fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+            self.$inner.revoke(lock)
+        }
+    };
+    (@diagnose $inner:ident) => {
+        fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> { self.$inner.diagnose(timeout) }
+    };
+    (@run_in_background $inner:ident) => {
+        fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> { self.$inner.run_in_background(lost) }
+    };
+}
