@@ -3,5 +3,3 @@
 mod cycles;
 mod files;
 mod layers;
-mod msrv;
-mod packages;
