@@ -34,7 +34,6 @@ mod process_exit;
 mod records;
 mod reentrancy;
 mod runtimes;
-#[cfg(feature = "redis")]
 mod shapes;
 mod spawn_blocking;
 mod test_util;

@@ -1,50 +1,73 @@
 //! That the lock is held while the body runs, and only then, for every shape of function.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use async_recursion::async_recursion;
 use async_trait::async_trait;
-use distlock::{Lease, LockError, LockManager, distributed_lock};
-
-use crate::calls::{FOR_EVER, Failure};
-use crate::fixture::connect;
-use crate::redis::redis_key;
+use distlock::store::{Acquired, Answer, Boxed, Lock, LockStatus, Pages, Released, Renewed, Store, StoreError};
+use distlock::{Lease, LockError, LockManager, MemoryStore, distributed_lock};
 use harness::eventually::soon;
-use harness::server::Server;
+
+use crate::calls::Failure;
+use crate::fixture::patient;
 
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A memory store that records its acquisitions and releases.
+#[derive(Debug, Default)]
+struct Recorder {
+    memory: MemoryStore,
+    requests: Mutex<Vec<String>>,
+}
+
+impl Store for Recorder {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        self.requests.lock().unwrap().extend(locks.iter().map(|lock| format!("acquire {}", lock.key)));
+        self.memory.acquire(locks)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.memory.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.requests.lock().unwrap().extend(locks.iter().map(|lock| format!("release {}", lock.key)));
+        self.memory.release(locks, answer)
+    }
+
+    harness::forward_store!(memory: status, list);
+}
 
 /// What a body has to look at its own lock with.
 #[derive(Clone)]
 struct Probe {
-    server: Arc<Server>,
+    store: Arc<Recorder>,
     manager: LockManager,
 }
 
 impl Probe {
     async fn start() -> Self {
-        let server = Server::start().await;
-        let manager = connect(&server.url()).await;
-        Self { server: Arc::new(server), manager }
+        let store = Arc::new(Recorder::default());
+        let manager = patient().store(store.clone()).build().await.unwrap();
+        Self { store, manager }
     }
 
-    /// Requires that the lock on the server is this lease's, and returns its key.
+    /// Requires that the lock in the store is this lease's, and returns its key.
     async fn holds(&self, lease: &Lease) -> Result<String, Failure> {
         lease.ensure_held()?;
-        let (value, token) = (self.value(lease.key()).await, lease.token().to_string());
-        let owner = value.as_deref().and_then(|value| value.strip_prefix(&token));
-        assert!(owner.is_some_and(|owner| owner.starts_with("--")), "{value:?} for {lease:?}");
+        assert_eq!(self.token(lease.key()).await.as_deref(), Some(lease.token()), "{lease:?}");
         Ok(lease.key().to_owned())
     }
 
-    async fn value(&self, key: &str) -> Option<String> {
-        self.server.get(&redis_key(key)).await
+    async fn token(&self, key: &str) -> Option<String> {
+        self.manager.status(key).await.unwrap().holders.pop()?.token
     }
 
     async fn is_free(&self) -> bool {
-        self.server.keys().await.is_empty()
+        self.manager.list("").into_vec().await.unwrap().is_empty()
     }
 
     /// Requires of a call that it locks when it is polled, in its body alone, under `key`.
@@ -245,7 +268,7 @@ async fn methods_of_async_traits_are_locked_while_their_body_runs() {
 async fn recursion_above(depth: u8, probe: &Probe) -> Result<String, Failure> {
     if depth > 0 {
         let below = recursion_above(depth - 1, probe).await?;
-        assert_eq!(probe.value(&below).await, None, "the inner call has returned");
+        assert_eq!(probe.token(&below).await, None, "the inner call has returned");
     }
     probe.holds(&lease).await
 }
@@ -255,7 +278,7 @@ async fn recursion_above(depth: u8, probe: &Probe) -> Result<String, Failure> {
 async fn recursion_below(depth: u8, probe: &Probe) -> Result<String, Failure> {
     if depth > 0 {
         let below = recursion_below(depth - 1, probe).await?;
-        assert_eq!(probe.value(&below).await, None, "the inner call has returned");
+        assert_eq!(probe.token(&below).await, None, "the inner call has returned");
     }
     probe.holds(&lease).await
 }
@@ -294,14 +317,9 @@ async fn two_locks_are_both_held() {
 async fn two_locks_are_taken_in_the_order_written_and_freed_in_the_other() {
     let probe = Probe::start().await;
     for call in [Box::pin(twice(1, probe.clone())) as BoxFuture<'_, _>, twice_boxed(1, probe.clone())] {
-        let monitor = probe.server.monitor().await;
         probe.manager.scope(call).await.unwrap();
-        let mut lines = monitor.lines_with(&["lock:{"]).await;
-        // What scripts do is part of the call of the script, and the bodies only look.
-        lines.retain(|line| !line.contains(" lua]") && !line.contains("\"GET\""));
-        let mut order: Vec<bool> = lines.iter().map(|line| line.contains("lock:{outer:1}")).collect();
-        order.dedup();
-        assert_eq!(order, [true, false, true], "the outer, all of the inner, the outer: {lines:#?}");
+        let requests = std::mem::take(&mut *probe.store.requests.lock().unwrap());
+        assert_eq!(requests, ["acquire outer:1", "acquire inner:1", "release inner:1", "release outer:1"]);
     }
 }
 
@@ -309,13 +327,13 @@ async fn two_locks_are_taken_in_the_order_written_and_freed_in_the_other() {
 async fn of_two_locks_the_one_that_is_refused_is_named_and_the_other_freed() {
     let probe = Probe::start().await;
     for refused in ["outer:2", "inner:2"] {
-        probe.server.set_for(&redis_key(refused), "another/holder", FOR_EVER).await;
+        let holder = probe.manager.lock(refused).acquire().await.unwrap();
         for call in [Box::pin(twice(2, probe.clone())) as BoxFuture<'_, _>, twice_boxed(2, probe.clone())] {
             let error = probe.manager.scope(call).await.unwrap_err();
             let Failure::Lock(LockError::Busy { key, .. }) = error else { panic!("{error:?}") };
             assert_eq!(key, refused);
         }
-        assert!(probe.server.del(&redis_key(refused)).await);
+        holder.release().await.unwrap();
         assert!(probe.is_free().await, "{refused} was refused, and the other is still locked");
     }
 }
