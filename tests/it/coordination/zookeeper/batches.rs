@@ -2,36 +2,41 @@
 
 use std::collections::BTreeSet;
 
+use distlock::LockGuard;
 use futures_util::FutureExt;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use harness::proxy::Way;
 
 use super::*;
 
-async fn behind_a_slow_link() -> (ZooKeeper, Proxy, LockManager) {
+/// A batch collects members only for some milliseconds. If a slow machine splits it, the test begins again with other keys.
+const MAX_ROUNDS: usize = 20;
+
+async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
     let locks = connect(format!("zookeeper://{}?session_timeout=600", proxy.address())).await;
-    proxy.delay(Way::Replies, Duration::from_millis(50));
     (server, proxy, locks)
 }
 
-/// The zxids that have created the nodes of all locks.
-async fn creations(server: &ZooKeeper) -> Vec<i64> {
-    let nodes = server.list("/distlock").await.into_iter().filter(|(path, ..)| path.contains("-lock-"));
+/// The zxids that have created the nodes of the locks whose keys begin with `prefix`.
+async fn creations(server: &ZooKeeper, prefix: &str) -> Vec<i64> {
+    let is_wanted = |path: &str| path.contains("-lock-") && path.starts_with(&format!("/distlock/{prefix}"));
+    let nodes = server.list("/distlock").await.into_iter().filter(|(path, ..)| is_wanted(path));
     nodes.map(|(.., stat)| stat.czxid).collect()
 }
 
 #[tokio::test]
 async fn calls_share_transactions_and_keep_their_own_outcomes() {
-    let (server, _proxy, locks) = behind_a_slow_link().await;
+    let (server, proxy, locks) = proxied().await;
+    proxy.delay(Way::Replies, Duration::from_millis(50));
     let lock = |key: String| locks.lock(key).ttl(2 * LONG).acquire();
     let guards = try_join_all((0..200).map(|key| lock(key.to_string()))).await.unwrap();
-    let created = creations(&server).await;
+    let created = creations(&server, "").await;
     let transactions = BTreeSet::from_iter(&created).len();
     assert!(created.len() == 200 && transactions < 100, "{} nodes in {transactions} transactions", created.len());
-    try_join_all(guards.into_iter().map(distlock::LockGuard::release)).await.unwrap();
-    assert!(creations(&server).await.is_empty());
+    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
+    assert!(creations(&server, "").await.is_empty());
 
     // One key is held, one is wanted by nine, and the folders of the results don't exist yet. Each fails a whole batch.
     let _held = lock("held".to_owned()).await.unwrap();
@@ -46,29 +51,68 @@ async fn calls_share_transactions_and_keep_their_own_outcomes() {
     }
 }
 
+type Acquiring = BoxFuture<'static, Result<LockGuard, LockError>>;
+
+/// Polls a call once, which adds its write to the next batch. The lock doesn't expire during a test.
+fn enqueue(locks: &LockManager, key: &str) -> Acquiring {
+    let mut call = locks.lock(key).ttl(Duration::from_secs(590)).acquire().boxed();
+    assert!((&mut call).now_or_never().is_none());
+    call
+}
+
+/// Returns when the server has carried out a call's write, and so all earlier requests of the session.
+async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquiring {
+    let call = enqueue(locks, key);
+    eventually("the write", async || nodes(server, key).await == 1).await;
+    call
+}
+
 #[tokio::test]
 async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
-    let (server, _proxy, locks) = behind_a_slow_link().await;
-    let lock = |key: &'static str| locks.lock(key).ttl(Duration::from_secs(590)).acquire();
-    let (guards, _held) = (try_join_all(["a", "b"].map(lock)).await.unwrap(), lock("held").await.unwrap());
-    let mut releases = try_join_all(guards.into_iter().map(distlock::LockGuard::release)).boxed_local();
-    let mut first = lock("first").boxed_local();
-    let mut refused = lock("held").boxed_local();
-    assert!(async { tokio::join!(biased; &mut first, &mut refused, &mut releases) }.now_or_never().is_none());
-    eventually("both releases", async || nodes(&server, "a").await + nodes(&server, "b").await == 0).await;
+    let (server, proxy, locks) = proxied().await;
+    let _held = enqueue(&locks, "held").await.unwrap();
+    for round in 0..MAX_ROUNDS {
+        let prefix = format!("released-{round}-");
+        let guards = try_join_all(["a", "b"].map(|key| enqueue(&locks, &format!("{prefix}{key}")))).await.unwrap();
+        proxy.hold(Way::Replies);
+        let _first = written(&server, &locks, &format!("first-{round}")).await;
+        proxy.arm("/held", 0, Trip::Late(Duration::ZERO));
+        let mut releases = try_join_all(guards.into_iter().map(LockGuard::release)).boxed_local();
+        assert!((&mut releases).now_or_never().is_none());
+        let _refused = enqueue(&locks, "held");
+        // The trip shows that the batch has left, so the next write isn't one of its members.
+        proxy.tripped(u32::try_from(round).unwrap() + 1).await;
+        let _last = written(&server, &locks, &format!("last-{round}")).await;
+        let is_rolled_back = creations(&server, &prefix).await.len() == 2;
+        proxy.pass();
+        eventually("both releases", async || creations(&server, &prefix).await.is_empty()).await;
+        if is_rolled_back {
+            return;
+        }
+    }
+    panic!("the refusal never rolled the releases back");
 }
 
 #[tokio::test]
 async fn cancelled_members_leave_nothing_behind() {
-    let (server, _proxy, locks) = behind_a_slow_link().await;
-    let lock = |key: String| locks.lock(key).ttl(Duration::from_secs(590)).acquire();
-    for round in 0..5 {
-        let cancel = async {
-            // The first batch is on its way by then, so the next one waits.
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            drop(join_all((0..9).map(|key| lock(format!("{round}:{key}")))).now_or_never());
-        };
-        release(tokio::join!(biased; lock("first".to_owned()), cancel).0.unwrap()).await;
+    let (server, proxy, locks) = proxied().await;
+    for round in 0..MAX_ROUNDS {
+        proxy.hold(Way::Replies);
+        let first = written(&server, &locks, "first").await;
+        let before = enqueue(&locks, "kept-before");
+        for member in 0..9 {
+            drop(enqueue(&locks, &format!("cancelled-{round}-{member}")));
+        }
+        let after = written(&server, &locks, "kept-after").await;
+        // If these two share a transaction, the calls between them were cancelled as members of that batch.
+        let is_one_batch = matches!(creations(&server, "kept-").await[..], [one, other] if one == other);
+        let cancelled = creations(&server, "cancelled-").await;
+        proxy.pass();
+        join_all(try_join_all([first, before, after]).await.unwrap().into_iter().map(release)).await;
+        eventually("no lock to be held", async || creations(&server, "").await.is_empty()).await;
+        if is_one_batch {
+            return assert!(cancelled.is_empty(), "{} cancelled members were sent", cancelled.len());
+        }
     }
-    eventually("no lock to be held", async || creations(&server).await.is_empty()).await;
+    panic!("the calls never formed one batch");
 }
