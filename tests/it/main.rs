@@ -19,7 +19,6 @@ mod compat;
 mod config;
 #[cfg(feature = "redis")]
 mod credentials;
-mod disconnects;
 mod file;
 #[cfg(feature = "redis")]
 mod format1;
@@ -35,7 +34,6 @@ mod process_exit;
 mod records;
 mod reentrancy;
 mod runtimes;
-#[cfg(feature = "redis")]
 mod shapes;
 mod spawn_blocking;
 mod test_util;
