@@ -9,11 +9,13 @@ use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 
 #[test]
 fn every_mistake_is_explained_where_it_was_made() {
-    let folder = root().join("tests/ui");
-    let differences = check_each(&programs(&folder, "fail"), |file| {
-        let found = normalized(&Compiler { flags: "-A dead_code", ..RUSTC }.program(&folder, file).rendered());
+    // Without `--verbose`, long type names go to a file with a random name.
+    let compiler = Compiler { flags: "-A dead_code --verbose --remap-path-prefix=tests/ui/=", ..RUSTC };
+    // The compiler finds distlock's sources only from the repository's root.
+    let differences = check_each(&programs(root(), "tests/ui/fail"), |file| {
+        let found = normalized(&compiler.program(root(), file).rendered());
         assert!(found.lines().any(|line| line.starts_with("error")), "{} compiles:\n{found}", file.display());
-        let snapshot = folder.join(file).with_extension("stderr");
+        let snapshot = root().join(file).with_extension("stderr");
         if env::var("OVERWRITE").is_ok_and(|value| value == "true") {
             fs::write(&snapshot, &found).unwrap();
         }
@@ -42,6 +44,8 @@ fn normalized(rendered: &str) -> String {
         } else if line.starts_with(' ') {
             writeln!(text, "     {rest}")
         } else {
+            // The suggestions that follow a heading are for the program.
+            is_own_file |= line != "...";
             writeln!(text, "{line}")
         }
         .unwrap();
@@ -49,9 +53,8 @@ fn normalized(rendered: &str) -> String {
     text
 }
 
-/// Turns `/home/me/distlock/src/lib.rs:12:3` into `src/lib.rs`.
+/// Removes the line and the column from a place, and from one in the standard library also the compiler's folder.
 fn foreign_file(place: &str) -> &str {
     let file = place.split_once(".rs:").map_or(place, |(stem, _)| &place[..stem.len() + ".rs".len()]);
-    let in_repository = file.strip_prefix(root().to_str().unwrap()).map(|file| file.trim_start_matches('/'));
-    in_repository.or_else(|| Some(file.split_once("/library/")?.1)).unwrap_or(file)
+    file.split_once("/library/").map_or(file, |(_, file)| file)
 }

@@ -12,6 +12,9 @@ use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 
 const LENIENT: Compiler<'_> = Compiler { flags: "--cap-lints allow", ..RUSTC };
 
+/// The second release refuses these programs of the first, because their locks don't do what they seem to.
+const REFUSED_SINCE: &[&str] = &["tests/ui/pass/futures_as_results.rs", "tests/ui/pass/twice.rs"];
+
 #[rstest]
 #[case("00f7c5b", "tests/ui/pass")]
 #[case("a0b90d8", "tests/exact/accepted")]
@@ -24,7 +27,8 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     succeed(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()));
     succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder));
     fs::write(folder.join("examples/names.rs"), imports_of_reexports(&folder.join("src/lib.rs"))).unwrap();
-    let files = [programs(folder, "examples"), programs(folder, shapes)].concat();
+    let mut files = [programs(folder, "examples"), programs(folder, shapes)].concat();
+    files.retain(|file| !REFUSED_SINCE.iter().any(|refused| file == Path::new(refused)));
     let errors = check_each(&files, |file| vec![LENIENT.program(folder, file).rendered()]).concat();
     assert!(errors.is_empty(), "{errors}");
 }
@@ -35,8 +39,8 @@ fn imports_of_reexports(library: &Path) -> String {
     let mut imports = Vec::new();
     for statement in code.split("\npub use distlock_").skip(1) {
         let (_, names) = statement.split_once(';').unwrap().0.split_once("::").unwrap();
-        // A renamed item is a hidden one, which only the macros use.
-        if !names.contains(" as ") {
+        // A renamed item is a hidden one, which only the macros use. `postgres` isn't a feature of this build.
+        if !names.contains(" as ") && names != "postgres" {
             imports.push(format!("use distlock::{names};\n"));
         }
     }
