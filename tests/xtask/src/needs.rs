@@ -90,7 +90,10 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
                 succeed(Command::new("micromamba").args(create).arg(prefix(package, version)).args(names))?;
             }
             // An optimized build would take longer than all runs of the program.
-            Cargo(version) => succeed(cargo().args(["install", "--locked", "--debug", "--version", version, package]))?,
+            Cargo(version) => {
+                let install = ["install", "--locked", "--debug", "--config=profile.dev.package.'*'.opt-level=0"];
+                succeed(cargo().args(install).args(["--version", version, package]))?;
+            }
         }
     }
     wanted.retain(|need| !is_there(need));
