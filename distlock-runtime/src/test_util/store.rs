@@ -297,9 +297,9 @@ mod tests {
         store.refuse(1);
         store.drop_replies(2);
         let report = Mutex::new(Vec::new());
-        let listener = |told: WaitEvent<'_>| report.lock().unwrap().push(format!("{told:?}"));
+        let listener = |told: WaitEvent<'_>| report.lock().push(format!("{told:?}"));
         store.wait(LOCK, &listener).unwrap().await.unwrap();
-        let report = report.into_inner().unwrap();
+        let report = report.into_inner();
         let count = |start| report.iter().filter(|told| told.starts_with(start)).count();
         assert_eq!((count("Failed"), count("Refused")), (2, 1), "{report:?}");
     }
@@ -308,13 +308,13 @@ mod tests {
     async fn a_lost_lock_is_free_and_its_lock_manager_knows() {
         let (store, told) = (TestStore::new(), Arc::new(Mutex::new(Vec::new())));
         let tokens = told.clone();
-        let attending = store.run_in_background(Arc::new(move |token| tokens.lock().unwrap().push(token.to_owned())));
+        let attending = store.run_in_background(Arc::new(move |token| tokens.lock().push(token.to_owned())));
         assert!(is_granted(&store.acquire(&[LOCK]).await));
         assert!(store.lose(LOCK.key) && !store.lose(LOCK.key));
-        assert_eq!(*told.lock().unwrap(), [LOCK.token]);
+        assert_eq!(*told.lock(), [LOCK.token]);
         assert!(is_granted(&store.acquire(&[Lock { token: "another", ..LOCK }]).await));
         drop(attending);
         assert!(store.lose(LOCK.key));
-        assert_eq!(told.lock().unwrap().len(), 1, "a lock manager that is gone isn't told");
+        assert_eq!(told.lock().len(), 1, "a lock manager that is gone isn't told");
     }
 }
