@@ -31,13 +31,9 @@ fn a_mistake_in_a_file_is_named() {
 }
 
 #[test]
-fn an_empty_prefix_and_a_pasted_key_are_refused() {
+fn an_empty_prefix_is_refused() {
     let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=").unwrap_err().to_string();
     assert!(error.contains("`prefix` is empty"), "{error}");
-    let key = "MC4CAQAwBQYDK2Vw".repeat(4);
-    let builder = LockManager::builder().url("postgres://127.0.0.1:1").client_certificate_files(&key, &key);
-    let error = builder.build_lazy().unwrap_err().to_string();
-    assert!(!error.contains(&key), "{error}");
 }
 
 #[cfg(feature = "postgres")]

@@ -17,8 +17,11 @@ const MACOS: &str = "aarch64-apple-darwin";
 
 /// Replacements for the build scripts that compile C, by the `links` name in their manifests. `cargo check` links nothing, and there is
 /// no C compiler for the other systems. An update of `ring` or `aws-lc-rs` changes these names.
-const WITHOUT_C: &[&str] =
-    &["ring_core_0_17_14_.rustc-cfg=[]", "aws_lc_0_48_0.rustc-cfg=['universal']", "aws_lc_rs_1_20_0_sys.rustc-cfg=[]"];
+const WITHOUT_C: &[&str] = &[
+    "ring_core_0_17_14_.rustc-cfg=[]",
+    "aws_lc_0_48_0.rustc-cfg=['universal','aws_lc_has_native_private_seed']",
+    "aws_lc_rs_1_20_0_sys.rustc-cfg=[]",
+];
 
 pub(crate) fn all() -> Result<(), String> {
     let root = Path::new(ROOT);
