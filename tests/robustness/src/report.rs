@@ -1,6 +1,6 @@
 //! What was done, in a few lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::check::{Checked, Exempt};
@@ -30,10 +30,6 @@ pub(crate) enum Verdict {
     Broken,
 }
 
-/// If more of the time is exempt from the check for two holders, or more of the pairs of tokens, not enough was checked. Failovers of
-/// Sentinel take their time: a run of 42 s came to 0.42.
-const MOST_EXEMPT: f64 = 0.6;
-
 /// At most one in so many locks may be excused by a slow release. A stall of the machine delays only the few releases in flight, and
 /// a longer run dilutes these. A fault in the release hits the same share of the locks in a run of any length.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
@@ -44,6 +40,10 @@ impl Report {
         let violations = &self.checked.violations;
         let is_found = |plant: Plant| violations.iter().any(|violation| plant.breaks().contains(&violation.promise));
         let is_good = plant.map_or(violations.is_empty() && self.leftovers.is_empty(), is_found);
+        let limit = self.max_exempt();
+        if limit == 0.0 && self.checked.exempt.is_above(limit) {
+            return Verdict::Broken;
+        }
         match (is_good, self.is_enough()) {
             (true, true) => Verdict::Good,
             (true, false) => Verdict::TooLittle,
@@ -56,8 +56,42 @@ impl Report {
         let has_much = self.holds_during_faults() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
         has_much
             && self.has_checked_releases()
-            && !self.checked.exempt.is_above(MOST_EXEMPT)
+            && !self.checked.exempt.is_above(self.max_exempt())
             && self.coverage().missing().is_empty()
+    }
+
+    /// The largest share of the time that may be exempt from the check for two holders, and of the pairs of fencing tokens. It is 0
+    /// where no fault may lose a lock.
+    fn max_exempt(&self) -> f64 {
+        match self.topology {
+            // A failover takes many seconds, and concerns all keys.
+            Topology::Sentinel => 0.6,
+            Topology::Single => 0.5,
+            // A fault hits the keys of one primary.
+            Topology::Cluster => 0.4,
+            // Only a step of a clock ends a lock.
+            Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
+            _ => 0.0,
+        }
+    }
+
+    /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let Exempt { time, pairs: (exempt, pairs) } = self.checked.exempt;
+        let mut notes = vec![format!(
+            "exempt from the check for two holders: {:.0} % of the time, {exempt} of {pairs} pairs of tokens (limit {:.0} %)",
+            time * 100.0,
+            self.max_exempt() * 100.0
+        )];
+        let excuses: Vec<_> =
+            self.checked.excuses.0.iter().map(|(excuse, count)| format!("{count} {excuse}")).collect();
+        if !excuses.is_empty() {
+            notes.push(format!("excused: {}", excuses.join("; ")));
+        }
+        if !self.has_clock_faults {
+            notes.push("clock faults were left out".to_owned());
+        }
+        notes.iter().map(|note| format!("NOTE {}: {note}", self.topology.name())).collect()
     }
 
     fn holds_during_faults(&self) -> usize {
@@ -88,7 +122,6 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let checked = &self.checked;
-        let count = |of: fn(&harness::holders::Hold) -> usize| checked.holds.iter().map(of).sum::<usize>();
         let calls = checked.events.iter().filter(|event| matches!(event.what, What::Call(_))).count();
         let ends: Vec<_> = self.ends().into_iter().map(|(how, count)| format!("{how} {count}")).collect();
         writeln!(
@@ -102,33 +135,22 @@ impl fmt::Display for Report {
         )?;
         write!(
             f,
-            "  {} holds, {} steps ({} interrupted, not counted), {} reads and writes of registers, {} looks at the server, {} losses, {} saved results; after a server had forgotten, as documented: {} overlaps, {} late tokens",
+            "  {} holds, {} steps, {} reads and writes of registers, {} looks at the server, {} losses, {} saved results",
             checked.holds.len(),
-            count(|hold| hold.steps),
-            count(|hold| hold.interrupted),
+            checked.holds.iter().map(|hold| hold.steps).sum::<usize>(),
             checked.operations,
             checked.compared,
             checked.lost,
-            checked.saved,
-            checked.excused,
-            checked.late
+            checked.saved
         )?;
-        let Exempt { time, pairs: (exempt, pairs) } = checked.exempt;
-        write!(f, "; exempt for that: {:.0} % of the time, {exempt} of {pairs} pairs of tokens", time * 100.0)?;
-        write!(f, "\n  {} locks seen in the store, {} of them excused by a slow release", checked.seen, checked.slow)?;
+        write!(f, "\n  {} locks seen in the store, {} of them excused as slow", checked.seen, checked.slow)?;
         if !self.has_checked_releases() {
             write!(f, ": TOO FEW SEEN, OR MORE THAN 1 IN {LOCKS_PER_SLOW_RELEASE} EXCUSED")?;
         }
-        let excused = &checked.effects.excused;
-        let repeats: usize = excused.values().map(BTreeSet::len).sum();
-        write!(
-            f,
-            "\n  {} keys with an effect of an at-most-once call, {repeats} repeats excused",
-            checked.effects.keys
-        )?;
-        for (excuse, keys) in excused {
+        write!(f, "\n  {} keys with an effect of an at-most-once call", checked.effects.keys)?;
+        for (excuse, keys) in &checked.effects.excused {
             let keys: Vec<_> = keys.iter().map(String::as_str).collect();
-            write!(f, "\n    {} by {excuse}: {}", keys.len(), keys.join(" "))?;
+            write!(f, "\n    {} repeats excused by {excuse}: {}", keys.len(), keys.join(" "))?;
         }
         let coverage = self.coverage();
         write!(f, "\n  {coverage}")?;
@@ -139,11 +161,11 @@ impl fmt::Display for Report {
                 coverage.missing().join(", ")
             )?;
         }
-        if !self.has_clock_faults {
-            write!(f, "\nNOTE {}: clock faults were left out", self.topology.name())?;
-        }
         for leftover in &self.leftovers {
             write!(f, "\n  IN THE END: {leftover}")?;
+        }
+        for note in self.notes() {
+            write!(f, "\n{note}")?;
         }
         Ok(())
     }
@@ -199,6 +221,24 @@ mod tests {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
         assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooLittle);
         assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+    }
+
+    #[test]
+    fn a_good_run_notes_its_excuses() {
+        assert!(
+            with_locks(99, 1).to_string().contains("\nNOTE redlock: excused: 1 leftover locks with a slow release")
+        );
+    }
+
+    #[test]
+    fn each_setup_limits_the_exempt_share() {
+        let verdict = |time, has_clock_faults| {
+            let mut report = Report { has_clock_faults, ..with_locks(100, 0) };
+            report.checked.exempt.time = time;
+            report.verdict(None)
+        };
+        assert_eq!([verdict(0.2, true), verdict(0.3, true)], [Verdict::Good, Verdict::TooLittle]);
+        assert_eq!([verdict(0.0, false), verdict(0.01, false)], [Verdict::Good, Verdict::Broken]);
     }
 
     #[test]

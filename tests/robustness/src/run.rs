@@ -36,7 +36,7 @@ const FINISHERS: usize = 8;
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
     let topologies = settings.topologies();
-    println!("seed {seed}; {} topologies, {:.0} s each", topologies.len(), topologies[0].1.as_secs_f64());
+    println!("NOTE seed {seed}; {} topologies, {:.0} s each", topologies.len(), topologies[0].1.as_secs_f64());
     let mut verdicts = Vec::new();
     for (topology, time) in topologies {
         let begin = Instant::now();
@@ -44,7 +44,10 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
         // A slow machine needs longer for the same calls. A broken promise or a missed planted fault is final.
         for factor in [2, 4] {
             if report.verdict(settings.plant) == Verdict::TooLittle {
-                println!("{report}\n{} runs again, {factor} times as long", topology.name());
+                println!(
+                    "{report}\nNOTE {}: too little was checked, so it runs again, {factor} times as long",
+                    topology.name()
+                );
                 report = one(settings, topology, seed, time * factor).await;
             }
         }

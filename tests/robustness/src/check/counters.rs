@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Promise, Violation};
+use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What};
 
 /// Nobody goes on for so long after a server has forgotten its lock: a lease, or that of another one which has it passed on.
@@ -20,7 +20,7 @@ struct Increment<'a> {
 
 /// Looks at each value that was set twice. Between the two, no server may have forgotten, and nobody have been stopped in the middle:
 /// what that one has sent may arrive late, and set the counter back. `losses` are from when until when servers forgot.
-pub(super) fn check(events: &[Event], losses: &[(u64, u64)]) -> Vec<Violation> {
+pub(super) fn check(events: &[Event], losses: &[(u64, u64)], excuses: &mut Excuses) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (counter, increments) in increments(events) {
         let mut last: BTreeMap<u64, &Increment<'_>> = BTreeMap::new();
@@ -32,7 +32,11 @@ pub(super) fn check(events: &[Event], losses: &[(u64, u64)]) -> Vec<Violation> {
             let is_set_back = increments.iter().any(|other| {
                 other.set.is_none() && other.from <= to && earlier.from <= other.from.saturating_add(UNDER_WAY)
             });
-            if !is_forgotten && !is_set_back {
+            if is_forgotten {
+                excuses.add("lost updates after the store forgot a lock", 1);
+            } else if is_set_back {
+                excuses.add("lost updates beside an unconfirmed write", 1);
+            } else {
                 let what = format!("{} and {} have both set `{counter}` to {value}", earlier.who, later.who);
                 let key = counter.split_once(':').map_or(counter, |(_, key)| key).to_owned();
                 violations.push(Violation { promise: Promise::Counters, what, key, at: later.from });
@@ -74,7 +78,7 @@ mod tests {
     const TWICE: &str = "10 a count n:k\n20 b count n:k\n30 a counted 7\n40 b counted 7\n";
 
     fn is_wrong(journal: &str, losses: &[(u64, u64)]) -> bool {
-        !check(&read(journal), losses).is_empty()
+        !check(&read(journal), losses, &mut Excuses::default()).is_empty()
     }
 
     #[test]
@@ -88,6 +92,9 @@ mod tests {
     fn but_where_a_server_has_forgotten_a_lock() {
         assert!(!is_wrong(TWICE, &[(15, 16)]));
         assert!(is_wrong(TWICE, &[(50, 60)]));
+        let mut excuses = Excuses::default();
+        check(&read(TWICE), &[(15, 16)], &mut excuses);
+        assert_eq!(excuses.total(), 1);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Promise, Violation};
+use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What, since};
 use crate::loss::Failed;
 
@@ -22,7 +22,7 @@ struct Call<'a> {
 
 /// Looks at each call that ended as lost, before the end of the lease that its body believed in: something must have been forgotten
 /// since its lock was asked for, and then the server has said so. Returns how many losses there were, and what is wrong.
-pub(super) fn check(events: &[Event], failed: &Failed) -> (usize, Vec<Violation>) {
+pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> (usize, Vec<Violation>) {
     let mut calls: BTreeMap<&str, Call<'_>> = BTreeMap::new();
     let (mut count, mut violations) = (0, Vec::new());
     for event in events {
@@ -46,7 +46,12 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (usize, Vec<Violation>
                 }
                 let is_told = how == "lost Gone";
                 let is_forgotten = failed.losses.iter().any(|loss| loss.from <= event.at && call.since <= loss.to);
-                if event.at + SLACK < call.until && !(is_told && is_forgotten) {
+                if event.at + SLACK >= call.until {
+                    continue;
+                }
+                if is_told && is_forgotten {
+                    excuses.add("leases that ended early after the store forgot a lock", 1);
+                } else {
                     let left = std::time::Duration::from_nanos(call.until - event.at);
                     let what = format!("{} ended as {how} {left:?} before its lease ({})", event.who, call.what);
                     violations.push(Violation { promise: Promise::Ends, what, key: call.key.to_owned(), at: event.at });
@@ -65,7 +70,7 @@ mod tests {
 
     fn is_wrong(end: &str) -> bool {
         let events = read(&format!("10 0.1 call Tried 1\n20 0.1 believes t 500000000\n{end}\n"));
-        !check(&events, &Failed::of(&events)).1.is_empty()
+        !check(&events, &Failed::of(&events), &mut Excuses::default()).1.is_empty()
     }
 
     #[test]
@@ -84,13 +89,13 @@ mod tests {
         // Before the call, and before its lock was asked for.
         let late = "900000000 0.1 call Tried 1\n900000010 0.1 believes t 1695000000\n900000020 0.1 done lost Gone\n";
         let events = read(&format!("5 - lost 5 6 6 * flush\n{late}"));
-        assert!(!check(&events, &Failed::of(&events)).1.is_empty());
+        assert!(!check(&events, &Failed::of(&events), &mut Excuses::default()).1.is_empty());
     }
 
     #[test]
     fn what_has_a_bound_is_stopped_by_it() {
         let events = read("10 0.1 call Bounded 1\n20 0.1 believes t 500000000\n400 0.1 done lost HeldTooLong\n");
-        assert!(check(&events, &Failed::of(&events)).1.is_empty());
+        assert!(check(&events, &Failed::of(&events), &mut Excuses::default()).1.is_empty());
     }
 
     #[test]
@@ -98,6 +103,6 @@ mod tests {
         let events = read(
             "900000010 0.1 call Tried 1\n900000020 0.1 believes t 1500000000\n900000000 - lost 900000000 900000001 900000001 * flush\n900000040 0.1 done lost Gone\n",
         );
-        assert!(check(&events, &Failed::of(&events)).1.is_empty());
+        assert!(check(&events, &Failed::of(&events), &mut Excuses::default()).1.is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use harness::holders::Hold;
 
-use super::{Promise, Violation, client};
+use super::{Excuses, Promise, Violation, client};
 use crate::client::owner;
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
@@ -35,6 +35,7 @@ pub(super) fn check(
     events: &[Event],
     leased: &BTreeMap<&str, Leased>,
     failed: &Failed,
+    excuses: &mut Excuses,
 ) -> (Vec<Violation>, usize) {
     let looks = looks(events);
     let (mut violations, mut compared) = (Vec::new(), 0);
@@ -43,13 +44,16 @@ pub(super) fn check(
         let first = looks.partition_point(|look| look.sent < hold.from);
         let during = looks[first..].iter().take_while(|look| look.at + ONE_STEP <= hold.to);
         let mut wrong = None;
+        let mut is_excused = false;
         for look in during {
             compared += 1;
             wrong = wrong.or_else(|| Some((look.at, wrong_at(look, hold, leased)?)));
             if wrong.as_ref().is_some_and(|(at, _)| is_forgotten(hold, leased, *at, failed)) {
                 wrong = None;
+                is_excused = true;
             }
         }
+        excuses.add("holders of a lock that the store forgot", usize::from(is_excused));
         violations.extend(wrong.map(|(at, what)| {
             let what = format!("{} {what}", hold.token);
             Violation { promise: Promise::Leases, what, key: hold.key.clone(), at }
@@ -109,7 +113,7 @@ mod tests {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
         let events = read(&format!("{begin}{seen}"));
-        !check(&holds(holders), &events, &leased(&events), &Failed::of(&events)).0.is_empty()
+        !check(&holds(holders), &events, &leased(&events), &Failed::of(&events), &mut Excuses::default()).0.is_empty()
     }
 
     #[test]
@@ -146,7 +150,8 @@ mod tests {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let events =
             read("10 7.1 grant 7.1/1 1\n11 7.1 believes t 800000000\n40 - looked 9\n95000000 - looked 94000000\n");
-        let (violations, compared) = check(&holds(holders), &events, &leased(&events), &Failed::of(&events));
+        let (violations, compared) =
+            check(&holds(holders), &events, &leased(&events), &Failed::of(&events), &mut Excuses::default());
         assert!(violations.is_empty() && compared == 0);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::{Promise, Violation};
+use super::{Excuses, Promise, Violation};
 use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
 use crate::client::{MARK, TTL, owner};
 use crate::history::{Event, What, nanos};
@@ -19,12 +19,16 @@ const OVERLOADED: u32 = 3;
 /// What stands for longer than a lease was set when the server's clock was ahead, by this at most.
 const STEP: u64 = 12_000_000_000;
 
+/// The excuses of a slow machine. The report limits their number.
+const SLOW_RELEASE: &str = "leftover locks with a slow release";
+const SLOW_MARK: &str = "leftover locks of a mark that changed slowly";
+
 /// What the check has found.
 pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
     pub(super) seen: usize,
-    /// How many of these stayed too long, and were excused by a slow release on an overloaded machine.
+    /// How many of these stayed too long, and were excused by a slow release or a slow change of a mark.
     pub(super) slow: usize,
 }
 
@@ -47,9 +51,10 @@ impl Calls<'_> {
 
 /// Looks at each lock that is seen on the server: whose it is, and whether that client has had a call for it a moment ago. Tells of
 /// each but once.
-pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
+pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
     let mut clients: BTreeMap<String, Calls<'_>> = BTreeMap::new();
-    let (mut violations, mut slow) = (BTreeMap::<&str, Violation>::new(), BTreeSet::new());
+    let mut violations = BTreeMap::<&str, Violation>::new();
+    let mut by_excuse = BTreeMap::<&str, BTreeSet<(&str, &str)>>::new();
     // Since when each value may have stood under its key, and when it was first seen.
     let mut first = BTreeMap::<(&str, &str), (u64, u64)>::new();
     let (mut looked, mut new_since) = (0, 0);
@@ -91,16 +96,14 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
                     );
                     continue;
                 };
-                let is_needed = calls.heard + SILENT < looked
-                    || calls.needs(key, looked.saturating_sub(freed(key)))
-                    || key.ends_with(MARK) && is_changing_mark(events, token, &(seen..=looked));
-                let long = if *until > event.at + nanos(TTL) { STEP } else { freed(key) };
-                if is_needed || may_be_left(owner, key, looked.saturating_sub(long).min(first), event.at, failed) {
+                // The watchdog may clear a mark long after its call, so the age of a mark's lock counts.
+                let is_new_mark = key.ends_with(MARK) && looked <= seen + FREED;
+                if is_new_mark || calls.needs(key, looked.saturating_sub(FREED)) {
                     continue;
                 }
-                let recent = looked.saturating_sub(FREED)..=event.at;
-                if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
-                    slow.insert((key, token));
+                let lock = Leftover { key, token, owner, first, seen, looked, at: event.at, until: *until };
+                if let Some(excuse) = lock.excuse(calls, events, failed) {
+                    by_excuse.entry(excuse).or_default().insert((key, token));
                 } else {
                     report(
                         token,
@@ -112,7 +115,48 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> Left {
             _ => {}
         }
     }
-    Left { violations: violations.into_values().collect(), seen: first.len(), slow: slow.len() }
+    for (excuse, locks) in &by_excuse {
+        excuses.add(excuse, locks.len());
+    }
+    let slow = [SLOW_RELEASE, SLOW_MARK].iter().filter_map(|excuse| by_excuse.get(excuse)).map(BTreeSet::len).sum();
+    Left { violations: violations.into_values().collect(), seen: first.len(), slow }
+}
+
+/// A lock that the watcher has seen after its call.
+struct Leftover<'a> {
+    key: &'a str,
+    token: &'a str,
+    owner: &'a str,
+    /// Since when the lock may have been in the store, and when the watcher first saw it.
+    first: u64,
+    seen: u64,
+    /// When the watcher sent this request, and when it had the answer.
+    looked: u64,
+    at: u64,
+    /// When the lock expires.
+    until: u64,
+}
+
+impl Leftover<'_> {
+    /// Returns why the lock may still be there.
+    fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
+        let Leftover { key, token, owner, first, seen, looked, at, until } = *self;
+        let long = if until > at + nanos(TTL) { STEP } else { freed(key) };
+        let recent = looked.saturating_sub(FREED)..=at;
+        if may_be_left(owner, key, looked.saturating_sub(long).min(first), at, failed) {
+            Some("leftover locks during a fault")
+        } else if calls.needs(key, looked.saturating_sub(freed(key))) {
+            Some("leftover locks of a charge within one more ttl")
+        } else if calls.heard + SILENT < looked {
+            Some("leftover locks of a silent client")
+        } else if key.ends_with(MARK) && is_changed_slowly(events, token, &(seen..=looked)) {
+            Some(SLOW_MARK)
+        } else if is_released_slowly(events, token, &recent) && is_overloaded(events, &recent) {
+            Some(SLOW_RELEASE)
+        } else {
+            None
+        }
+    }
 }
 
 /// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written, for at most the rest of its lease.
@@ -121,12 +165,10 @@ fn freed(key: &str) -> u64 {
     if key.starts_with("charge:") && !key.ends_with(MARK) { FREED + nanos(TTL) } else { FREED }
 }
 
-/// Whether the lock of a mark may be needed for the `time` that it was seen. The watchdog may clear a mark long after its call, so
-/// the lock's own age counts. A change takes several requests, which a slow store or an overloaded machine stretches.
-fn is_changing_mark(events: &[Event], token: &str, time: &RangeInclusive<u64>) -> bool {
-    *time.end() <= time.start() + FREED
-        || is_released_slowly(events, token, &(0..=*time.end()))
-        || is_overloaded(events, time)
+/// Whether a slow store or an overloaded machine has stretched the change of a mark, which takes several requests. `time` is
+/// for how long the watcher has seen its lock.
+fn is_changed_slowly(events: &[Event], token: &str, time: &RangeInclusive<u64>) -> bool {
+    is_released_slowly(events, token, &(0..=*time.end())) || is_overloaded(events, time)
 }
 
 /// Whether something was in the way when this was to be given back. What was given back since a server saved its data is there again.
@@ -185,7 +227,7 @@ mod tests {
 
     fn is_wrong(journal: &str) -> bool {
         let events = read(journal);
-        !check(&events, &Failed::of(&events)).violations.is_empty()
+        !check(&events, &Failed::of(&events), &mut Excuses::default()).violations.is_empty()
     }
 
     /// A call from 10 to 50 ms, and what is seen at 600 ms.
@@ -272,22 +314,38 @@ mod tests {
         assert!(seen_late_with_looks(12, "460000000 7 slow t 60000000\n"));
     }
 
+    /// A charge ends at 50 ms, and the watcher sees a lock at these times.
+    fn charge_seen_at(key: &str, looks: &[u64]) -> String {
+        let look = |at| {
+            format!(
+                "{at}000000 7.1 call Tried 3\n{at}000000 - looked {at}000000\n{at}000000 - stands {key} t client-7 0\n"
+            )
+        };
+        let looks: Vec<_> = looks.iter().map(look).collect();
+        format!("10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}", looks.concat())
+    }
+
     #[test]
     fn locks_of_charges_and_marks_are_freed_too() {
-        let is_left = |key: &str, looks: &[u64]| {
-            let look = |at| {
-                format!(
-                    "{at}000000 7.1 call Tried 3\n{at}000000 - looked {at}000000\n{at}000000 - stands {key} t client-7 0\n"
-                )
-            };
-            let looks: Vec<_> = looks.iter().map(look).collect();
-            is_wrong(&format!("10000000 7.7 call Charged 1\n50000000 7.7 done dropped\n{}", looks.concat()))
-        };
+        let is_left = |key: &str, looks: &[u64]| is_wrong(&charge_seen_at(key, looks));
         assert!(!is_left("charge:1", &[1_100]) && is_left("charge:1", &[1_300]));
         let mark = "charge:1%distlock.mark";
         let looks: Vec<u64> = (2_000..2_400).step_by(10).collect();
         assert!(!is_left(mark, &looks[..30]) && is_left(mark, &looks));
         assert!(!is_left(mark, &[2_000, 2_200, 2_400]), "the watcher was slow, too");
+    }
+
+    #[test]
+    fn late_locks_of_charges_and_marks_are_counted() {
+        let counted = |key: &str, looks: &[u64]| {
+            let events = read(&charge_seen_at(key, looks));
+            let mut excuses = Excuses::default();
+            let left = check(&events, &Failed::default(), &mut excuses);
+            (excuses.total(), left.slow)
+        };
+        assert_eq!(counted("charge:1", &[300]), (0, 0));
+        assert_eq!(counted("charge:1", &[1_000, 1_100]), (1, 0));
+        assert_eq!(counted("charge:1%distlock.mark", &[2_000, 2_200, 2_400]), (1, 1));
     }
 
     #[test]

@@ -13,6 +13,8 @@
 //! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark, or `settle` was too short.
 //! - no body does anything after the deadline of its lease.
 //!
+//! Each check counts the exceptions that it makes in [`Excuses`].
+//!
 //! That all is free in the end, and nothing is left, is looked at in the end, by `run`.
 
 mod exclusion;
@@ -24,6 +26,8 @@ mod left;
 mod ends;
 mod results;
 mod effects;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use harness::holders::{Hold, holds};
 
@@ -61,10 +65,7 @@ pub(crate) struct Violation {
 pub(crate) struct Checked {
     pub(crate) events: Vec<Event>,
     pub(crate) holds: Vec<Hold>,
-    /// Overlaps that the documentation allows.
-    pub(crate) excused: usize,
-    /// Holders with a lower token than an earlier one, as it allows, too.
-    pub(crate) late: usize,
+    pub(crate) excuses: Excuses,
     pub(crate) exempt: Exempt,
     /// How many writes and reads of registers were checked.
     pub(crate) operations: usize,
@@ -72,7 +73,7 @@ pub(crate) struct Checked {
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of these outlasted their calls, and were excused by a slow release on an overloaded machine.
+    /// How many of these outlasted their calls, and were excused by a slow release or a slow change of a mark.
     pub(crate) slow: usize,
     /// How many calls ended as lost, and were checked for that.
     pub(crate) lost: usize,
@@ -80,6 +81,23 @@ pub(crate) struct Checked {
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
     pub(crate) violations: Vec<Violation>,
+}
+
+/// Counts what would have been a violation without an exception in its check, by a description of each exception.
+#[derive(Debug, Default)]
+pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
+
+impl Excuses {
+    fn add(&mut self, excuse: &'static str, count: usize) {
+        if count > 0 {
+            *self.0.entry(excuse).or_default() += count;
+        }
+    }
+
+    #[cfg(test)]
+    fn total(&self) -> usize {
+        self.0.values().sum()
+    }
 }
 
 /// How much could not be checked, since a server might have forgotten.
@@ -103,41 +121,32 @@ impl Exempt {
 pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
-    let (mut violations, excused) = exclusion::check(&holds, &events, &leased, &failed);
+    let mut excuses = Excuses::default();
+    let (mut violations, overlaps) = exclusion::check(&holds, &events, &leased, &failed);
+    excuses.add("overlaps after the store forgot a lock", overlaps);
     let fences = fences::check(&holds, &events, &failed);
     violations.extend(fences.violations);
+    excuses.add("low fencing tokens after the store forgot a lock", fences.late);
     let (operations, unserializable) = registers::check(&events);
     violations.extend(unserializable);
     let forgotten: Vec<_> = failed.losses.iter().map(|loss| (loss.from, loss.to)).collect();
-    violations.extend(counters::check(&events, &forgotten));
-    let (overlong, compared) = leases::check(&holds, &events, &leased, &failed);
+    violations.extend(counters::check(&events, &forgotten, &mut excuses));
+    let (overlong, compared) = leases::check(&holds, &events, &leased, &failed, &mut excuses);
     violations.extend(overlong);
-    let Left { violations: left, seen, slow } = left::check(&events, &failed);
+    let Left { violations: left, seen, slow } = left::check(&events, &failed, &mut excuses);
     violations.extend(left);
-    let (lost, untrue) = ends::check(&events, &failed);
+    let (lost, untrue) = ends::check(&events, &failed, &mut excuses);
     violations.extend(untrue);
-    let (saved, not_once) = results::check(&holds, &events, &leased, &failed);
+    let (saved, not_once) = results::check(&holds, &events, &leased, &failed, &mut excuses);
     violations.extend(not_once);
     let (effects, repeated) = effects::check(&events, &failed);
     violations.extend(repeated);
+    excuses.add("repeated effects of at-most-once calls", effects.excused.values().map(BTreeSet::len).sum());
     violations.extend(events.iter().filter_map(after_deadline));
+    excuses.add("steps that a pause interrupted", holds.iter().map(|hold| hold.interrupted).sum());
     violations.sort_by_key(|violation| violation.at);
     let exempt = Exempt { time: failed.share_of_time(&events), pairs: (fences.exempt, fences.pairs) };
-    Checked {
-        events,
-        holds,
-        excused,
-        late: fences.late,
-        exempt,
-        operations,
-        compared,
-        seen,
-        slow,
-        lost,
-        saved,
-        effects,
-        violations,
-    }
+    Checked { events, holds, excuses, exempt, operations, compared, seen, slow, lost, saved, effects, violations }
 }
 
 /// The number of the client that holds.

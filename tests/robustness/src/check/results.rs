@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use harness::holders::Hold;
 
-use super::{Promise, Violation, worker};
+use super::{Excuses, Promise, Violation, worker};
 use crate::history::{Event, Leased, What};
 use crate::loss::Failed;
 
@@ -37,6 +37,7 @@ pub(super) fn check(
     events: &[Event],
     leased: &BTreeMap<&str, Leased>,
     failed: &Failed,
+    excuses: &mut Excuses,
 ) -> (usize, Vec<Violation>) {
     let runs = leased.iter().map(|(holder, leased)| {
         let until = leased.beliefs.iter().map(|(_, until)| *until).max().unwrap_or(u64::MAX);
@@ -47,7 +48,7 @@ pub(super) fn check(
     let runs: BTreeMap<&str, Run<'_>> = runs.collect();
     let acts = acts(holds, events, leased, &runs);
     let saved = acts.values().filter(|acts| acts.iter().any(|act| act.is_saved)).count();
-    let wrong = acts.iter().filter_map(|(key, acts)| wrong(key, acts, &runs, failed));
+    let wrong = acts.iter().filter_map(|(key, acts)| wrong(key, acts, &runs, failed, excuses));
     (saved, wrong.collect())
 }
 
@@ -100,14 +101,24 @@ fn process(worker: &str) -> &str {
     worker.split('.').next().unwrap_or(worker)
 }
 
-fn wrong(key: &str, acts: &[Act<'_>], runs: &BTreeMap<&str, Run<'_>>, failed: &Failed) -> Option<Violation> {
+fn wrong(
+    key: &str,
+    acts: &[Act<'_>],
+    runs: &BTreeMap<&str, Run<'_>>,
+    failed: &Failed,
+    excuses: &mut Excuses,
+) -> Option<Violation> {
     let since = |act: &Act<'_>| runs.get(act.token).map_or(0, |run| run.since);
     let mut saved: Option<&Act<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
             // One of the two may have been forgotten before the other.
             let mut losses = failed.forgetting(key, since(saved).min(since(act)), act.at);
-            if !is_overtaken(key, act, saved, runs, failed) && !losses.any(|loss| loss.forgets_result(saved.at)) {
+            if is_overtaken(key, act, saved, runs, failed) {
+                excuses.add("runs or results of an overtaken call", 1);
+            } else if losses.any(|loss| loss.forgets_result(saved.at)) {
+                excuses.add("runs or results after the store forgot a result", 1);
+            } else {
                 let what =
                     format!("run {} of `{key}` {}, after the result of {} was saved", act.token, act.what, saved.token);
                 return Some(Violation { promise: Promise::Results, what, key: key.to_owned(), at: act.at });
@@ -140,7 +151,8 @@ mod tests {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
         let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
-        let (saved, violations) = check(&holds, &events, &leased(&events), &Failed::of(&events));
+        let (saved, violations) =
+            check(&holds, &events, &leased(&events), &Failed::of(&events), &mut Excuses::default());
         assert_eq!(saved, 1);
         !violations.is_empty()
     }
@@ -157,7 +169,7 @@ mod tests {
         let is_wrong = |caller: &str| {
             let events = read(&journal(caller));
             let holds = holds(&format!("900000000 start 1.5/a x k\n{holders}"));
-            !check(&holds, &events, &leased(&events), &Failed::of(&events)).1.is_empty()
+            !check(&holds, &events, &leased(&events), &Failed::of(&events), &mut Excuses::default()).1.is_empty()
         };
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
     }
