@@ -8,6 +8,7 @@ use harness::process::Child;
 use harness::proxy::Proxy;
 
 use crate::client::Orders;
+use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
@@ -62,6 +63,7 @@ impl Clients {
             number,
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
+            scale: scale::get(),
             only_exclusive: world.topology.has_only_exclusive_locks(),
             plant: self.plant,
         };

@@ -3,11 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::client::TTL;
+use crate::client::ttl;
 use crate::loss::{Ahead, Broken, Loss};
-
-/// A lease as the library counts it: a ttl, without what clocks may differ by.
-const LEASE: Duration = TTL.saturating_sub(Duration::from_millis(10));
 
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -232,7 +229,9 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
 
 /// When a lease was asked for that lasts until then.
 pub(crate) fn since(until: u64) -> u64 {
-    until.saturating_sub(nanos(LEASE))
+    // The library takes 1 % and 2 ms off a lease, for the drift of clocks.
+    let drift = ttl() / 100 + Duration::from_millis(2);
+    until.saturating_sub(nanos(ttl().saturating_sub(drift)))
 }
 
 pub(crate) fn nanos(time: Duration) -> u64 {

@@ -9,12 +9,13 @@ use harness::server::Server;
 use redis::cmd;
 use tokio::time::sleep;
 
-use crate::client::TTL;
+use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::nanos;
 use crate::loss::{Ahead, Broken, CLIENTS, Loss, POSTGRES, SAVED, SERVER, STEP, STEP_OF_ONE};
 use crate::plan::{Fault, FaultKind};
 use crate::rights;
+use crate::scale::scaled_millis;
 use crate::settings::Topology;
 use crate::world::World;
 
@@ -86,13 +87,13 @@ async fn break_links(links: &[Proxy], kind: FaultKind, lasts: Duration, request:
         FaultKind::SlowThenDeaf(millis) => {
             slow(links, millis);
             // Long enough for a renewal.
-            sleep(TTL / 2).await;
+            sleep(ttl() / 2).await;
             links.iter().for_each(Proxy::blackhole);
-            sleep(TTL).await;
+            sleep(ttl()).await;
         }
         FaultKind::LostReplies => links.iter().for_each(|link| link.hold(Way::Replies)),
-        FaultKind::LateReply => links.iter().for_each(|link| link.arm(request, 0, Trip::LateReply(TTL))),
-        FaultKind::LateRequest => links.iter().for_each(|link| link.arm(request, 0, Trip::Late(TTL))),
+        FaultKind::LateReply => links.iter().for_each(|link| link.arm(request, 0, Trip::LateReply(ttl()))),
+        FaultKind::LateRequest => links.iter().for_each(|link| link.arm(request, 0, Trip::Late(ttl()))),
         FaultKind::Refuse => {
             for link in links {
                 link.refuse().await;
@@ -213,7 +214,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         _ => {
             world.fail_over(server, fault.victim).await;
             // The old primary takes writes until it has heard of it.
-            sleep(TTL).await;
+            sleep(ttl()).await;
         }
     }
     if !has_replicas {
@@ -241,7 +242,7 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     if world.topology == Topology::Redlock {
         // One that has forgotten must stay away until all it had granted is over.
         server.kill();
-        sleep(fault.lasts.max(TTL + Duration::from_millis(300))).await;
+        sleep(fault.lasts.max(ttl() + scaled_millis(300))).await;
         return server.restart().await;
     }
     let (keys, from) = (world.locks_of(server).await, now());

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::client::TTL;
 use crate::client::calls::KEYS;
+use crate::client::ttl;
 use crate::history::{Event, What, nanos};
+use crate::scale::scaled;
 
 /// Why a server forgets: its clock was set forward, so that leases ended early, and no data is gone.
 pub(crate) const STEP: &str = "step of the clock";
@@ -88,8 +89,8 @@ impl Loss {
     /// Until when a client goes on at most by a lock that was forgotten: for its lease, and not beyond the next renewal, unless
     /// there is none, or something else keeps it from that.
     pub(crate) fn ends(&self, client: &str, is_renewed: bool, broken: &[Broken]) -> u64 {
-        let lease = self.to.saturating_add(nanos(TTL + SLACK));
-        let noticed = self.back.max(self.to).saturating_add(nanos(NOTICED + SLACK));
+        let lease = self.to.saturating_add(nanos(ttl() + scaled(SLACK)));
+        let noticed = self.back.max(self.to).saturating_add(nanos(scaled(NOTICED + SLACK)));
         let hinders = |other: &&Broken| other.hits(client) && other.from < noticed && self.from <= other.mended();
         // The fault itself is over when the server is back.
         let is_other = |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.from);
@@ -135,7 +136,7 @@ impl Broken {
 
     /// When nothing of it is felt any more.
     pub(crate) fn mended(&self) -> u64 {
-        self.to.saturating_add(nanos(if self.who == SERVER { AFTERMATH_OF_SERVER } else { AFTERMATH }))
+        self.to.saturating_add(nanos(scaled(if self.who == SERVER { AFTERMATH_OF_SERVER } else { AFTERMATH })))
     }
 }
 
@@ -160,7 +161,7 @@ impl Ahead {
 
     /// Until when tokens may be ahead that were counted on from those of that clock.
     pub(crate) fn caught_up(&self) -> u64 {
-        self.to.saturating_add(nanos(self.by + AFTERMATH))
+        self.to.saturating_add(nanos(self.by + scaled(AFTERMATH)))
     }
 }
 

@@ -7,6 +7,7 @@
 
 mod settings;
 mod run;
+mod scale;
 mod world;
 mod rights;
 mod backend;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use crate::client::TTL;
+use crate::client::ttl;
 use crate::rights;
+use crate::scale::{self, scaled_millis};
 use crate::settings::Topology;
 
 /// Two rows of faults, which go on at the same time.
@@ -114,7 +115,7 @@ const OF_LINKS: [FaultKind; 10] = [
 ];
 
 impl Plan {
-    /// Enough for so long.
+    /// Draws enough faults for `time`, which isn't scaled yet.
     pub(crate) fn of(seed: u64, topology: Topology, clients: usize, time: Duration) -> Plan {
         let mut random = Rng::with_seed(seed);
         // Each takes a quarter of a second at least.
@@ -143,15 +144,15 @@ fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
         3 => FaultKind::StepClient([-3_600, 3_600][random.usize(..2)]),
         _ => of_links[random.usize(..of_links.len())],
     };
-    let slow = random.u64(100..380);
+    let slow = random.u64(100..380) * u64::from(scale::get());
     let kind = match kind {
         FaultKind::SlowReplies(_) => FaultKind::SlowReplies(slow),
         FaultKind::SlowThenDeaf(_) => FaultKind::SlowThenDeaf(slow),
         other => other,
     };
-    let after = Duration::from_millis(random.u64(20..400));
+    let after = scaled_millis(random.u64(20..400));
     // From a fifth of the ttl to twice that.
-    let lasts = TTL.mul_f64(0.2 + 1.8 * random.f64());
+    let lasts = ttl().mul_f64(0.2 + 1.8 * random.f64());
     Fault { after, victim: random.usize(..clients), lasts, kind }
 }
 
@@ -175,8 +176,8 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     } else {
         1 + u32::from(matches!(topology, Topology::Postgres | Topology::Mysql))
     };
-    let after = Duration::from_millis(random.u64(200..1_500)) * pace;
-    let lasts = TTL.mul_f64(0.1 + 1.4 * random.f64());
+    let after = scaled_millis(random.u64(200..1_500)) * pace;
+    let lasts = ttl().mul_f64(0.1 + 1.4 * random.f64());
     // As many as there are locks of all kinds.
     Fault { after, victim: random.usize(..15), lasts, kind }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::check::{Checked, Exempt};
+use crate::client::ttl;
 use crate::coverage::Coverage;
 use crate::history::What;
 use crate::settings::{Plant, Topology};
@@ -16,6 +17,10 @@ pub(crate) struct Report {
     pub(crate) acks: u32,
     pub(crate) has_clock_faults: bool,
     pub(crate) faults: usize,
+    /// How often the machine was too slow for the time scale.
+    pub(crate) stalls: usize,
+    /// Whether there are violations, and each is a missed time limit during such a stall.
+    pub(crate) stalls_explain_violations: bool,
     pub(crate) checked: Checked,
     /// What was wrong in the end: locks that were not free, and what was left.
     pub(crate) leftovers: Vec<String>,
@@ -27,11 +32,13 @@ pub(crate) enum Verdict {
     /// All promises were kept; or the fault that was planted was found.
     Good,
     TooLittle,
+    /// Time limits were missed. The run fails unless it passes with a longer lease.
+    TooSlow,
     Broken,
 }
 
-/// At most one in so many locks may be excused by a slow release. A stall of the machine delays only the few releases in flight, and
-/// a longer run dilutes these. A fault in the release hits the same share of the locks in a run of any length.
+/// At most one in so many locks may be excused by a slow release or a slow change of a mark. A stall of the machine delays only the
+/// few releases in flight. A fault in the release hits the same share of the locks at any time scale.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
 impl Report {
@@ -44,20 +51,47 @@ impl Report {
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
-        match (is_good, self.is_enough()) {
-            (true, true) => Verdict::Good,
-            (true, false) => Verdict::TooLittle,
-            (false, _) => Verdict::Broken,
+        if !is_good {
+            let is_slow = plant.is_none() && self.stalls_explain_violations && self.leftovers.is_empty();
+            return if is_slow { Verdict::TooSlow } else { Verdict::Broken };
+        }
+        if self.has_too_many_slow_releases() {
+            Verdict::TooSlow
+        } else if self.missing().is_empty() {
+            Verdict::Good
+        } else {
+            Verdict::TooLittle
         }
     }
 
-    /// Whether there was enough of everything for the run to prove something.
-    pub(crate) fn is_enough(&self) -> bool {
-        let has_much = self.holds_during_faults() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
-        has_much
-            && self.has_checked_releases()
-            && !self.checked.exempt.is_above(self.max_exempt())
-            && self.coverage().missing().is_empty()
+    /// Returns why the run doesn't show that all promises were kept.
+    pub(crate) fn shortcomings(&self) -> Vec<String> {
+        let checked = &self.checked;
+        let mut reasons = Vec::new();
+        if !checked.violations.is_empty() {
+            reasons.push(format!("{} violations", checked.violations.len()));
+        }
+        if self.has_too_many_slow_releases() {
+            reasons.push(format!("{} slow releases among {} locks", checked.slow, checked.seen));
+        }
+        let missing = self.missing();
+        if !missing.is_empty() {
+            reasons.push(format!("too little of: {}", missing.join(", ")));
+        }
+        reasons
+    }
+
+    /// Returns what happened too rarely for the run to prove something.
+    fn missing(&self) -> Vec<String> {
+        let minimums = [
+            ("holds during faults", self.holds_during_faults() >= 20),
+            ("operations on registers", self.checked.operations >= 20),
+            ("faults", self.faults >= 3),
+            ("locks seen in the store", self.checked.seen >= 20),
+            ("time without a loss", !self.checked.exempt.is_above(self.max_exempt())),
+        ];
+        let unmet = minimums.into_iter().filter(|(_, is_met)| !is_met).map(|(what, _)| what);
+        unmet.chain(self.coverage().missing()).map(str::to_owned).collect()
     }
 
     /// The largest share of the time that may be exempt from the check for two holders, and of the pairs of fencing tokens. It is 0
@@ -88,6 +122,9 @@ impl Report {
         if !excuses.is_empty() {
             notes.push(format!("excused: {}", excuses.join("; ")));
         }
+        if self.stalls > 0 {
+            notes.push(format!("{} stalls of the machine, with a lease of {:?}", self.stalls, ttl()));
+        }
         if !self.has_clock_faults {
             notes.push("clock faults were left out".to_owned());
         }
@@ -99,8 +136,8 @@ impl Report {
         self.checked.holds.iter().filter(|hold| last.is_none_or(|last| hold.from <= last.at)).count()
     }
 
-    fn has_checked_releases(&self) -> bool {
-        self.checked.seen >= 20 && self.checked.slow * LOCKS_PER_SLOW_RELEASE <= self.checked.seen
+    fn has_too_many_slow_releases(&self) -> bool {
+        self.checked.slow * LOCKS_PER_SLOW_RELEASE > self.checked.seen
     }
 
     fn coverage(&self) -> Coverage {
@@ -144,22 +181,14 @@ impl fmt::Display for Report {
             checked.saved
         )?;
         write!(f, "\n  {} locks seen in the store, {} of them excused as slow", checked.seen, checked.slow)?;
-        if !self.has_checked_releases() {
-            write!(f, ": TOO FEW SEEN, OR MORE THAN 1 IN {LOCKS_PER_SLOW_RELEASE} EXCUSED")?;
-        }
         write!(f, "\n  {} keys with an effect of an at-most-once call", checked.effects.keys)?;
         for (excuse, keys) in &checked.effects.excused {
             let keys: Vec<_> = keys.iter().map(String::as_str).collect();
             write!(f, "\n    {} repeats excused by {excuse}: {}", keys.len(), keys.join(" "))?;
         }
-        let coverage = self.coverage();
-        write!(f, "\n  {coverage}")?;
-        if !self.is_enough() {
-            write!(
-                f,
-                "\n  TOO LITTLE HAPPENED for this to prove anything; missing: {}",
-                coverage.missing().join(", ")
-            )?;
+        write!(f, "\n  {}", self.coverage())?;
+        for reason in self.shortcomings() {
+            write!(f, "\n  NOT PASSED: {reason}")?;
         }
         for leftover in &self.leftovers {
             write!(f, "\n  IN THE END: {leftover}")?;
@@ -179,8 +208,18 @@ mod tests {
     fn verdict(journal: &str, holders: &str, leftovers: &[&str], plant: Option<Plant>) -> Verdict {
         let leftovers = leftovers.iter().map(|what| (*what).to_owned()).collect();
         let checked = check(journal, holders);
-        Report { topology: Topology::Single, seed: 1, acks: 0, has_clock_faults: true, faults: 3, checked, leftovers }
-            .verdict(plant)
+        Report {
+            topology: Topology::Single,
+            seed: 1,
+            acks: 0,
+            has_clock_faults: true,
+            faults: 3,
+            stalls: 0,
+            stalls_explain_violations: false,
+            checked,
+            leftovers,
+        }
+        .verdict(plant)
     }
 
     #[test]
@@ -211,6 +250,8 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
+            stalls: 0,
+            stalls_explain_violations: false,
             checked,
             leftovers: Vec::new(),
         }
@@ -219,8 +260,18 @@ mod tests {
     #[test]
     fn slow_releases_are_counted_and_bounded() {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
-        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooLittle);
+        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooSlow);
         assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+    }
+
+    #[test]
+    fn a_violation_during_a_stall_is_no_success() {
+        let mut report = Report { stalls: 1, stalls_explain_violations: true, ..with_locks(100, 0) };
+        report.checked.violations = check("5 0.1 late x:1 7000000\n", "").violations;
+        assert_eq!(report.verdict(None), Verdict::TooSlow);
+        assert_eq!(report.shortcomings(), ["1 violations"]);
+        report.leftovers.push("a key".to_owned());
+        assert_eq!(report.verdict(None), Verdict::Broken);
     }
 
     #[test]

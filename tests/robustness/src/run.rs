@@ -10,14 +10,15 @@ use distlock::LockManager;
 use tokio::task::JoinSet;
 
 use crate::backend::Backend;
-use crate::check::check;
-use crate::client::TTL;
+use crate::check::{check, passes_with_stalls};
 use crate::client::calls::KEYS;
 use crate::client::charging::{finish, has_recover};
+use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::{What, read};
 use crate::plan::Plan;
 use crate::report::{Report, Verdict};
+use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
 use crate::settings::{Settings, Topology};
 use crate::world::World;
 use crate::{inject, timeline, watch};
@@ -30,6 +31,8 @@ const LARGEST_STEP: Duration = Duration::from_secs(5);
 const FORGET: Duration = Duration::from_secs(20);
 /// For how long the clients go on after the last fault. Where they share their links, faults excuse nearly every leftover lock before that.
 const FAULT_FREE: Duration = Duration::from_secs(3);
+/// By which factor a run in which too little happened is made longer at most.
+const MAX_LENGTH: u32 = 4;
 /// How many charges are finished at once in the end.
 const FINISHERS: usize = 8;
 
@@ -40,17 +43,7 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let mut verdicts = Vec::new();
     for (topology, time) in topologies {
         let begin = Instant::now();
-        let mut report = one(settings, topology, seed, time).await;
-        // A slow machine needs longer for the same calls. A broken promise or a missed planted fault is final.
-        for factor in [2, 4] {
-            if report.verdict(settings.plant) == Verdict::TooLittle {
-                println!(
-                    "{report}\nNOTE {}: too little was checked, so it runs again, {factor} times as long",
-                    topology.name()
-                );
-                report = one(settings, topology, seed, time * factor).await;
-            }
-        }
+        let report = repeat_until_conclusive(settings, topology, seed, time).await;
         tell(&report);
         verdicts.push(report.verdict(settings.plant));
         println!("  {:.0} s in all", begin.elapsed().as_secs_f64());
@@ -61,9 +54,40 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
         (Some(plant), Verdict::Broken) => println!("NOT FOUND: the planted fault `{}`", plant.name()),
         (None, Verdict::Good) => println!("all promises were kept"),
         (None, Verdict::Broken) => println!("NOT ALL PROMISES WERE KEPT; again with --seed {seed}"),
+        (_, Verdict::TooSlow) => println!("TOO SLOW even with the longest lease; again with --seed {seed}"),
         (_, Verdict::TooLittle) => println!("TOO LITTLE HAPPENED to prove anything; try more --minutes"),
     }
     if worst == Verdict::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs one topology, and repeats it with a longer lease if the machine was too slow, or for longer if too little happened. A
+/// violation that no stall explains is final, and so is a planted fault that wasn't found.
+async fn repeat_until_conclusive(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
+    scale::set(settings.time_scale);
+    let mut length = 1;
+    let mut repeats = 0;
+    loop {
+        let report = one(settings, topology, seed, time * length).await;
+        let verdict = report.verdict(settings.plant);
+        let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && report.stalls > 0;
+        let next_scale = if is_slow { (2 * scale::get()).min(MAX_SCALE) } else { scale::get() };
+        if next_scale == scale::get() {
+            if verdict != Verdict::TooLittle || length == MAX_LENGTH {
+                return report;
+            }
+            length *= 2;
+        }
+        tell(&report);
+        scale::set(next_scale);
+        repeats += 1;
+        println!(
+            "NOTE {}: REPEAT {repeats}, with a lease of {:?} and for {:.0} s, because of {}",
+            topology.name(),
+            ttl(),
+            scaled(time * length).as_secs_f64(),
+            report.shortcomings().join(" and ")
+        );
+    }
 }
 
 /// Prints a report, with the first violations as timelines.
@@ -71,9 +95,6 @@ fn tell(report: &Report) {
     println!("{report}");
     for violation in report.checked.violations.iter().take(3) {
         println!("{}", timeline::told(violation, &report.checked));
-    }
-    if !report.checked.violations.is_empty() {
-        println!("{} violations", report.checked.violations.len());
     }
 }
 
@@ -86,14 +107,15 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
         plan.remove_clock_faults();
     }
     let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
-    let until = Instant::now() + time;
+    let until = Instant::now() + scaled(time);
+    let probe = StallProbe::start();
     let broken = async {
         let made = tokio::join!(
             inject::break_clients(&world, &mut clients, &plan.of_clients, until),
             inject::break_servers(&world, &plan.of_servers, until),
         );
         world.note("fault no more");
-        tokio::time::sleep(FAULT_FREE).await;
+        tokio::time::sleep(scaled(FAULT_FREE)).await;
         made
     };
     let (of_clients, of_servers) = tokio::select! {
@@ -101,24 +123,28 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
     };
     let mut leftovers = stopped(clients).await;
+    let stalls = probe.finish();
     // With a fault planted, what is left says nothing new.
     leftovers.extend(not_free(&world).await);
     leftovers.extend(unfinished(&world, folder.path()).await);
     journal_effects(folder.path()).expect("the effects can be read");
-    let left = world.leftovers(FORGET + TTL + SLACK).await;
+    let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
-    let checked = check(&read("journal"), &read("holders"));
+    let (journal, holders) = (read("journal"), read("holders"));
+    let checked = check(&journal, &holders);
     let report = Report {
         topology,
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
         faults: of_clients + of_servers,
+        stalls: stalls.len(),
+        stalls_explain_violations: !checked.violations.is_empty() && passes_with_stalls(&journal, &holders, &stalls),
         checked,
         leftovers,
     };
-    if let Some(keep) = settings.keeps(report.verdict(None) != Verdict::Broken) {
+    if let Some(keep) = settings.keeps(report.checked.violations.is_empty() && report.leftovers.is_empty()) {
         copy(folder.path(), &keep, &world);
         println!("what was written down is kept in {}", keep.display());
     }
@@ -146,12 +172,12 @@ async fn stopped(clients: Clients) -> Vec<String> {
 
 /// The locks that a newcomer can't have within one ttl after the end of all faults.
 async fn not_free(world: &World) -> Vec<String> {
-    let locks = LockManager::builder().url(world.login_url(&[])).ttl(Duration::from_secs(3)).build().await;
+    let locks = LockManager::builder().url(world.login_url(&[])).ttl(scaled_millis(3_000)).build().await;
     let locks = match locks {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
     };
-    let patience = TTL + SLACK + LARGEST_STEP;
+    let patience = ttl() + scaled(SLACK) + LARGEST_STEP;
     let mut held = Vec::new();
     for kind in ["x", "rw", "p"] {
         for key in 0..KEYS {
@@ -181,7 +207,7 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     for numbers in numbers.chunks(FINISHERS) {
         let calls = numbers.iter().map(|&number| {
             let (locks, folder) = (locks.clone(), folder.to_owned());
-            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + SLACK).await }
+            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + scaled(SLACK)).await }
         });
         failures.extend(calls.collect::<JoinSet<_>>().join_all().await.into_iter().filter_map(Result::err));
         // Each failure takes long.

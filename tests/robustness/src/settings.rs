@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 
 use crate::check::Promise;
+use crate::scale::MAX_SCALE;
 
 /// Tries to break the promises of distlock at random.
 #[derive(Debug, Parser)]
@@ -23,6 +24,9 @@ pub(crate) struct Settings {
     /// How many client processes there are, with five tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
+    /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on a slow machine raises it by itself.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
+    pub(crate) time_scale: u32,
     /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
     #[arg(long)]
     pub(crate) no_clock_faults: bool,

@@ -8,6 +8,7 @@ use harness::holders::Hold;
 use crate::check::{Checked, Violation};
 use crate::history::{Event, What};
 use crate::loss::Loss;
+use crate::scale::scaled_nanos;
 
 /// So much before and after is shown.
 const AROUND: u64 = 800_000_000;
@@ -22,7 +23,8 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn of(violation: &Violation, checked: &'a Checked) -> Scene<'a> {
-        let (from, to) = (violation.at.saturating_sub(AROUND), violation.at.saturating_add(AROUND));
+        let (from, to) =
+            (violation.at.saturating_sub(scaled_nanos(AROUND)), violation.at.saturating_add(scaled_nanos(AROUND)));
         let holds = checked.holds.iter().filter(|hold| hold.key == violation.key && hold.to >= from && hold.from <= to);
         let holds: Vec<&Hold> = holds.collect();
         let is_part = |event: &&Event| match &event.what {

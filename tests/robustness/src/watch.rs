@@ -7,8 +7,9 @@ use harness::holders::now;
 use redis::cmd;
 use tokio::time::sleep;
 
-use crate::client::TTL;
+use crate::client::ttl;
 use crate::history::nanos;
+use crate::scale::scaled;
 use crate::settings::Topology;
 use crate::world::World;
 
@@ -57,12 +58,12 @@ pub(crate) async fn watch(world: &World) {
         } else {
             let _ = list_locks(world).await;
         }
-        sleep(PAUSE).await;
+        sleep(scaled(PAUSE)).await;
     }
 }
 
 pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
-    let manager = LockManager::builder().url(world.url(&[])).ttl(TTL).build().await?;
+    let manager = LockManager::builder().url(world.url(&[])).ttl(ttl()).build().await?;
     loop {
         let sent = now();
         // A list fails during some faults. The manager reconnects by itself.
@@ -77,7 +78,7 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
                 }
             }
         }
-        sleep(LIST_PAUSE).await;
+        sleep(scaled(LIST_PAUSE)).await;
     }
 }
 
@@ -92,7 +93,7 @@ async fn look_into_redis(world: &World, url: &str) -> redis::RedisResult<()> {
         let sent = now();
         let (time, entries): (i64, Vec<Entry>) = cmd("EVAL").arg(LOOK).arg(0).query_async(&mut connection).await?;
         note(world, sent, time, &entries);
-        sleep(PAUSE).await;
+        sleep(scaled(PAUSE)).await;
     }
 }
 

@@ -16,6 +16,7 @@ use crate::client::calls::{KEYS, current_order};
 use crate::journal::Journal;
 use crate::loss::CONFIRMED_FAILOVER;
 use crate::rights;
+use crate::scale::scaled;
 use crate::settings::Topology;
 
 /// After a fault, servers that agree again on who does what: sentinels look at a server that is not what they take it for for up to
@@ -295,7 +296,7 @@ impl World {
         };
         // How long clients may take to hear of it.
         let begin = std::time::Instant::now();
-        while begin.elapsed() < HEARD && !is_empty().await {
+        while begin.elapsed() < scaled(HEARD) && !is_empty().await {
             sleep(Duration::from_millis(50)).await;
         }
     }

@@ -11,6 +11,7 @@ use super::Backend;
 use crate::inject::step;
 use crate::plan::{Fault, FaultKind};
 use crate::rights::USER;
+use crate::scale::scaled;
 use crate::watch::{Entry, PAUSE, note};
 use crate::world::World;
 
@@ -107,6 +108,6 @@ async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgr
         let rows = client.query(&look, &[]).await?;
         let entry = |row: &Row| (row.get(0), row.get(1), vec![row.get(2)]);
         note(world, sent, 0, &rows.iter().map(entry).collect::<Vec<Entry>>());
-        sleep(PAUSE).await;
+        sleep(scaled(PAUSE)).await;
     }
 }

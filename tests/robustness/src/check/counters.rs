@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What};
+use crate::scale::scaled_nanos;
 
 /// Nobody goes on for so long after a server has forgotten its lock: a lease, or that of another one which has it passed on.
 const AFTER_LOSS: u64 = 2_000_000_000;
@@ -27,10 +28,13 @@ pub(super) fn check(events: &[Event], losses: &[(u64, u64)], excuses: &mut Excus
         for later in &increments {
             let Some((to, value)) = later.set else { continue };
             let Some(earlier) = last.insert(value, later) else { continue };
-            let is_forgotten =
-                losses.iter().any(|(from, until)| *from <= to && earlier.from <= until.saturating_add(AFTER_LOSS));
+            let is_forgotten = losses
+                .iter()
+                .any(|(from, until)| *from <= to && earlier.from <= until.saturating_add(scaled_nanos(AFTER_LOSS)));
             let is_set_back = increments.iter().any(|other| {
-                other.set.is_none() && other.from <= to && earlier.from <= other.from.saturating_add(UNDER_WAY)
+                other.set.is_none()
+                    && other.from <= to
+                    && earlier.from <= other.from.saturating_add(scaled_nanos(UNDER_WAY))
             });
             if is_forgotten {
                 excuses.add("lost updates after the store forgot a lock", 1);

@@ -9,6 +9,7 @@ use super::{Promise, Violation};
 use crate::client::charging::{LAG, has_recover};
 use crate::history::{Event, What, nanos};
 use crate::loss::{Failed, Loss};
+use crate::scale::scaled;
 
 /// What the check has found.
 #[derive(Default)]
@@ -62,7 +63,7 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     for Event { at, who, what } in events {
         let What::Effect { key, since, marked } = what else { continue };
         let pause = pauses.get(&(who.clone(), *at));
-        let visible = pause.map_or(at + nanos(LAG), |(_, end)| *end);
+        let visible = pause.map_or(at + nanos(scaled(LAG)), |(_, end)| *end);
         let overdue = pause.map(|(settled, _)| *settled);
         all.entry(key).or_default().push(Effect { who, since: *since, marked: *marked, at: *at, visible, overdue });
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{Excuses, Promise, Violation};
 use crate::history::{Event, What, since};
 use crate::loss::Failed;
+use crate::scale::scaled_nanos;
 
 /// What may pass on a crowded machine between the two looks at clocks of which a belief is made.
 const SLACK: u64 = 50_000_000;
@@ -46,7 +47,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                 }
                 let is_told = how == "lost Gone";
                 let is_forgotten = failed.losses.iter().any(|loss| loss.from <= event.at && call.since <= loss.to);
-                if event.at + SLACK >= call.until {
+                if event.at + scaled_nanos(SLACK) >= call.until {
                     continue;
                 }
                 if is_told && is_forgotten {

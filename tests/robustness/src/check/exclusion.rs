@@ -8,6 +8,7 @@ use harness::holders::{Hold, Kind};
 use super::{Promise, Violation, client};
 use crate::history::{Event, Leased, What};
 use crate::loss::{Failed, Loss};
+use crate::scale::scaled_nanos;
 
 /// A holder, and its lease.
 #[derive(Clone, Copy)]
@@ -86,9 +87,9 @@ fn is_kept(holder: &Holder<'_>, next: u64, loss: &Loss) -> bool {
         let until = holder.leased.and_then(|leased| leased.beliefs.iter().filter_map(before).max());
         until.is_some_and(|until| next < until)
     };
-    loss.keeps_grants() && next < holder.since + GRANTED
+    loss.keeps_grants() && next < holder.since + scaled_nanos(GRANTED)
         || loss.is_saved() && is_saved()
-        || loss.is_of_one() && loss.from > holder.hold.from + SPREAD
+        || loss.is_of_one() && loss.from > holder.hold.from + scaled_nanos(SPREAD)
 }
 
 fn violation(before: &[Holder<'_>], hold: &Hold) -> Violation {

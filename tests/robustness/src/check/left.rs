@@ -5,9 +5,10 @@ use std::ops::RangeInclusive;
 
 use super::{Excuses, Promise, Violation};
 use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
-use crate::client::{MARK, TTL, owner};
+use crate::client::{MARK, owner, ttl};
 use crate::history::{Event, What, nanos};
 use crate::loss::Failed;
+use crate::scale::scaled_nanos;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
 /// How long a crowded machine may take from the end of a call to the end of its lock, which nobody waits for where the call was dropped.
@@ -97,8 +98,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
                     continue;
                 };
                 // The watchdog may clear a mark long after its call, so the age of a mark's lock counts.
-                let is_new_mark = key.ends_with(MARK) && looked <= seen + FREED;
-                if is_new_mark || calls.needs(key, looked.saturating_sub(FREED)) {
+                let is_new_mark = key.ends_with(MARK) && looked <= seen + scaled_nanos(FREED);
+                if is_new_mark || calls.needs(key, looked.saturating_sub(scaled_nanos(FREED))) {
                     continue;
                 }
                 let lock = Leftover { key, token, owner, first, seen, looked, at: event.at, until: *until };
@@ -141,13 +142,13 @@ impl Leftover<'_> {
     /// Returns why the lock may still be there.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
         let Leftover { key, token, owner, first, seen, looked, at, until } = *self;
-        let long = if until > at + nanos(TTL) { STEP } else { freed(key) };
-        let recent = looked.saturating_sub(FREED)..=at;
+        let long = if until > at + nanos(ttl()) { STEP } else { freed(key) };
+        let recent = looked.saturating_sub(scaled_nanos(FREED))..=at;
         if may_be_left(owner, key, looked.saturating_sub(long).min(first), at, failed) {
             Some("leftover locks during a fault")
         } else if calls.needs(key, looked.saturating_sub(freed(key))) {
             Some("leftover locks of a charge within one more ttl")
-        } else if calls.heard + SILENT < looked {
+        } else if calls.heard + scaled_nanos(SILENT) < looked {
             Some("leftover locks of a silent client")
         } else if key.ends_with(MARK) && is_changed_slowly(events, token, &(seen..=looked)) {
             Some(SLOW_MARK)
@@ -162,7 +163,11 @@ impl Leftover<'_> {
 /// How long a lock may outlast its call. An at-most-once call keeps it until its mark is written, for at most the rest of its lease.
 /// The lock of the mark may hold that up, even if a fault of another client has left it behind.
 fn freed(key: &str) -> u64 {
-    if key.starts_with("charge:") && !key.ends_with(MARK) { FREED + nanos(TTL) } else { FREED }
+    if key.starts_with("charge:") && !key.ends_with(MARK) {
+        scaled_nanos(FREED) + nanos(ttl())
+    } else {
+        scaled_nanos(FREED)
+    }
 }
 
 /// Whether a slow store or an overloaded machine has stretched the change of a mark, which takes several requests. `time` is
@@ -192,7 +197,7 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<u64>) -> bool {
     };
     let looks: Vec<_> = events.iter().filter_map(look).collect();
     let mut pairs = looks.iter().zip(looks.iter().skip(1));
-    pairs.any(|((before, _), (at, pause))| time.contains(at) && at - before > nanos(*pause * OVERLOADED))
+    pairs.any(|((before, _), (at, pause))| time.contains(at) && at - before > scaled_nanos(nanos(*pause * OVERLOADED)))
 }
 
 /// Whether a call is for a key, or might be: `<function> <number>`, where several keys have any number.

@@ -34,7 +34,7 @@ use harness::holders::{Hold, holds};
 use self::effects::Effects;
 use self::left::Left;
 use crate::history::{Event, What, leased, read};
-use crate::loss::Failed;
+use crate::loss::{Broken, Failed};
 
 /// What is promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,6 +149,13 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     Checked { events, holds, excuses, exempt, operations, compared, seen, slow, lost, saved, effects, violations }
 }
 
+/// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts time limits, such as those for a
+/// release or for noticing a loss. It never excuses two holders of a lock that the store has kept.
+pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
+    let lines: Vec<_> = stalls.iter().map(|stall| format!("{} - {}\n", stall.to, stall.line())).collect();
+    check(&(lines.concat() + journal), holders).violations.is_empty()
+}
+
 /// The number of the client that holds.
 fn client(hold: &Hold) -> &str {
     hold.token.split('.').next().unwrap_or_default()
@@ -168,6 +175,17 @@ fn after_deadline(event: &Event) -> Option<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stall_explains_only_a_delay_at_its_time() {
+        let stall = |from| [Broken { who: crate::loss::CLIENTS.to_owned(), from, to: from + 100 }];
+        let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
+            600000000 - stands x:1 t client-7 0\n";
+        assert!(passes_with_stalls(late, "", &stall(400_000_000)));
+        assert!(!passes_with_stalls(late, "", &stall(700_000_000)));
+        let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
+        assert!(!passes_with_stalls("", two, &stall(0)));
+    }
 
     #[test]
     fn what_is_done_after_a_deadline_is_a_violation() {

@@ -10,6 +10,7 @@ use redis::Script;
 use redis::aio::MultiplexedConnection;
 
 use crate::journal::Journal;
+use crate::scale::scaled_millis;
 
 /// What a task works with.
 #[derive(Clone)]
@@ -62,7 +63,7 @@ impl Worker {
         let mut deadline = self.look_at(lease, keys, 0);
         for step in 0..work.steps {
             // The pace of the steps.
-            tokio::time::sleep(Duration::from_millis(3)).await;
+            tokio::time::sleep(scaled_millis(3)).await;
             if work.looks {
                 lease.ensure_held()?;
             }
@@ -121,7 +122,7 @@ impl Worker {
         let get = redis::cmd("GET").arg(&counter).clone();
         let value: Option<u64> = get.query_async(&mut store).await.expect("nothing happens to the store");
         // Time for others, if they can come in between.
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        tokio::time::sleep(scaled_millis(2)).await;
         let value = value.unwrap_or(0) + 1;
         let set = redis::cmd("SET").arg(&counter).arg(value).clone();
         set.query_async::<()>(&mut store).await.expect("nothing happens to the store");

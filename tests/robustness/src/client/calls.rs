@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use distlock::LockError;
 use fastrand::Rng;
@@ -18,6 +17,7 @@ use super::shared::{
     both_read, permit_nested, permit_tried, permit_waited, read_tried, read_waited, write_nested, write_tried,
     write_waited,
 };
+use crate::scale::{scaled_millis, scaled_nanos};
 
 /// How many may hold one of the locks with permits.
 pub(crate) const PERMITS: u32 = 3;
@@ -36,7 +36,7 @@ const EARLIER_CHARGES: u32 = 20;
 
 /// The order that all customers pay now.
 pub(crate) fn current_order() -> u32 {
-    u32::try_from(now() / TIME_OF_ORDER).unwrap_or_default()
+    u32::try_from(now() / scaled_nanos(TIME_OF_ORDER)).unwrap_or_default()
 }
 
 /// What a task calls next.
@@ -143,7 +143,7 @@ pub(super) async fn call_on(
         let Some(call) = calls.pop() else { return };
         call_once(&worker, &mut random, call, task == 0).await;
         // Between two calls of a task others get their chance.
-        tokio::time::sleep(Duration::from_millis(random.u64(..20))).await;
+        tokio::time::sleep(scaled_millis(random.u64(..20))).await;
     }
 }
 
@@ -154,7 +154,7 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
     // Some callers have no patience: what they drop must leave nothing behind.
     let outcome = if random.u8(..10) == 0 {
-        tokio::time::timeout(Duration::from_millis(random.u64(1..300)), future).await.ok()
+        tokio::time::timeout(scaled_millis(random.u64(1..300)), future).await.ok()
     } else {
         Some(future.await)
     };

@@ -9,11 +9,12 @@ use distlock::{Lease, LockError, LockManager, distributed_lock};
 use fastrand::Rng;
 use harness::holders::{Kind, now};
 
-use super::TTL;
 use super::bodies::{Work, Worker};
 use super::paying::KEEP;
+use super::ttl;
 use crate::history::{What, nanos, read};
 use crate::journal::Journal;
+use crate::scale::{scaled, scaled_millis};
 
 const SETTLE: Duration = Duration::from_millis(400);
 /// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle` repeats the effect.
@@ -57,7 +58,7 @@ pub(crate) async fn finish(locks: &LockManager, folder: &Path, number: u32, pati
 }
 
 #[distributed_lock(
-    key = "<customer.key>", ttl = TTL, wait = "2s", idempotent = KEEP, at_most_once, lease = lease,
+    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, at_most_once, lease = lease,
     manager = customer.locks.clone()
 )]
 async fn once(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {
@@ -65,7 +66,7 @@ async fn once(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeE
 }
 
 #[distributed_lock(
-    key = "<customer.key>", ttl = TTL, wait = "2s", idempotent = KEEP, recover = customer.find(), settle = SETTLE,
+    key = "<customer.key>", ttl = ttl(), wait = scaled_millis(2_000), idempotent = KEEP, recover = customer.find(), settle = scaled(SETTLE),
     definite = ChargeError::Declined, lease = lease, manager = customer.locks.clone()
 )]
 async fn recovered(customer: &Customer<'_>, plan: Plan<'_>) -> Result<String, ChargeError> {
@@ -131,7 +132,7 @@ impl<'a> Customer<'a> {
         let (at, remaining) = (now(), lease.remaining());
         lease.ensure_held()?;
         provider.note_at(at, self.name, &format!("effect {} {} {marked}", self.key, self.since));
-        let settled = at + nanos(remaining + SETTLE);
+        let settled = at + nanos(remaining + scaled(SETTLE));
         if now() > settled {
             provider.note(self.name, &format!("paused {at} {settled}"));
         }
@@ -143,7 +144,8 @@ impl<'a> Customer<'a> {
         let text = std::fs::read_to_string(self.effects()).unwrap_or_default();
         // Another process may be writing the last line.
         let mut events = read(text.rsplit_once('\n').map_or("", |(lines, _)| lines)).into_iter();
-        let found = events.find(|event| matches!(event.what, What::Effect { .. }) && event.at + nanos(LAG) <= asked);
+        let found =
+            events.find(|event| matches!(event.what, What::Effect { .. }) && event.at + nanos(scaled(LAG)) <= asked);
         Journal::open(&self.folder.join("journal")).note(self.name, &format!("asked {}", u8::from(found.is_some())));
         // The answer is on its way.
         tokio::time::sleep(Duration::from_millis(3)).await;

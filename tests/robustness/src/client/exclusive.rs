@@ -6,14 +6,15 @@ use std::time::Duration;
 use distlock::{LockError, distributed_lock};
 use harness::holders::Kind;
 
-use super::TTL;
 use super::bodies::{Work, Worker};
+use super::{backoff, ttl, wait};
+use crate::scale::{scaled, scaled_millis};
 
 /// The longest time that a body of [`bounded`] runs.
 pub(super) const BOUND: Duration = Duration::from_millis(900);
 
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, retry = 20, backoff = "5ms..60ms", lease = lease, fencing_token = _token,
+    key = "x:<key>", ttl = ttl(), retry = 20, backoff = backoff(60), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -21,7 +22,7 @@ pub(super) async fn tried(worker: &Worker, key: u32, work: Work) -> Result<(), L
 }
 
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", lease = lease, fencing_token = _token, manager = worker.locks.clone()
+    key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     worker.work(Kind::Exclusive, &[&format!("x:{key}")], &lease, work).await
@@ -29,7 +30,7 @@ pub(super) async fn waited(worker: &Worker, key: u32, work: Work) -> Result<(), 
 
 /// The first lock passes on to what is nested in it, and is still there after that.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, retry = 10, lease = lease, fencing_token = _token, manager = worker.locks.clone()
+    key = "x:<key>", ttl = ttl(), retry = 10, lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let name = format!("x:{key}");
@@ -42,7 +43,7 @@ pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), 
 
 /// Two that pass under the first lock at the same time: they take turns.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", lease = lease, fencing_token = _token, manager = worker.locks.clone()
+    key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     // Their writes would be asked for under one name.
@@ -54,7 +55,7 @@ pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<()
 
 /// A call that may not pass under another is refused at once.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", lease = lease, fencing_token = _token, manager = worker.locks.clone()
+    key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn barred(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let inner = proud(worker, key).await;
@@ -64,21 +65,21 @@ pub(super) async fn barred(worker: &Worker, key: u32, work: Work) -> Result<(), 
     worker.work(Kind::Exclusive, &[&format!("x:{key}")], &lease, work).await
 }
 
-#[distributed_lock(key = "x:<key>", ttl = TTL, wait = "3s", reentrant = false, manager = worker.locks.clone())]
+#[distributed_lock(key = "x:<key>", ttl = ttl(), wait = wait(), reentrant = false, manager = worker.locks.clone())]
 async fn proud(worker: &Worker, key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
 /// The body runs on after a loss, and then does nothing that needs the lock. Says whether it has come to its end.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", on_lost = finish, lease = lease, fencing_token = _token,
+    key = "x:<key>", ttl = ttl(), wait = wait(), on_lost = finish, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn finished(worker: &Worker, key: u32, work: Work, ended: &AtomicBool) -> Result<(), LockError> {
     let held = worker.work(Kind::Exclusive, &[&format!("x:{key}")], &lease, Work { looks: true, ..work }).await;
     if held.is_err() {
         // It is stopped here, if it is stopped at all.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(scaled_millis(20)).await;
     }
     ended.store(true, Ordering::Relaxed);
     Ok(())
@@ -86,7 +87,7 @@ pub(super) async fn finished(worker: &Worker, key: u32, work: Work, ended: &Atom
 
 /// However long its lease is renewed, the body is stopped after this time.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", max_hold = BOUND, lease = lease, fencing_token = _token,
+    key = "x:<key>", ttl = ttl(), wait = wait(), max_hold = scaled(BOUND), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -95,7 +96,7 @@ pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(),
 
 /// Nobody renews the lease: the body has to end within it.
 #[distributed_lock(
-    key = "x:<key>", ttl = TTL, wait = "3s", watchdog = false, lease = lease, fencing_token = _token,
+    key = "x:<key>", ttl = ttl(), wait = wait(), watchdog = false, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn unwatched(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -103,7 +104,7 @@ pub(super) async fn unwatched(worker: &Worker, key: u32, work: Work) -> Result<(
 }
 
 #[distributed_lock(
-    keys = ["x:<one>", "x:<other>"], ttl = TTL, wait = "3s", lease = lease, fencing_token = _token,
+    keys = ["x:<one>", "x:<other>"], ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn both_waited(worker: &Worker, one: u32, other: u32, work: Work) -> Result<(), LockError> {
@@ -111,7 +112,7 @@ pub(super) async fn both_waited(worker: &Worker, one: u32, other: u32, work: Wor
 }
 
 #[distributed_lock(
-    keys = ["x:<one>", "x:<other>"], ttl = TTL, retry = 20, lease = lease, fencing_token = _token,
+    keys = ["x:<one>", "x:<other>"], ttl = ttl(), retry = 20, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn both_tried(worker: &Worker, one: u32, other: u32, work: Work) -> Result<(), LockError> {
@@ -120,7 +121,7 @@ pub(super) async fn both_tried(worker: &Worker, one: u32, other: u32, work: Work
 
 /// By hand: the guard is released, or dropped. Nobody stops what runs beside a guard, so that it looks at its lease before each step.
 pub(super) async fn guarded(worker: &Worker, key: u32, work: Work, releases: bool) -> Result<(), LockError> {
-    let guard = worker.locks.lock(format!("x:{key}")).ttl(TTL).wait(Duration::from_secs(2)).acquire().await?;
+    let guard = worker.locks.lock(format!("x:{key}")).ttl(ttl()).wait(scaled_millis(2_000)).acquire().await?;
     let lease = guard.lease().clone();
     worker.work(Kind::Exclusive, &[&format!("x:{key}")], &lease, Work { looks: true, ..work }).await?;
     if releases { guard.release().await } else { Ok(()) }

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use distlock::{LockError, LockManager, LockManagerBuilder};
+use distlock::{Backoff, LockError, LockManager, LockManagerBuilder};
 use fastrand::Rng;
 use harness::process::emit;
 use redis::AsyncConnectionConfig;
@@ -24,10 +24,24 @@ use redis::AsyncConnectionConfig;
 use self::bodies::Worker;
 use self::store::{ClientStore, Planted};
 use crate::journal::Journal;
+use crate::scale::{self, scaled_millis};
 use crate::settings::Plant;
 
-/// Of all locks. Shorter than what stops and silences, so that leases do end.
-pub(crate) const TTL: Duration = Duration::from_millis(800);
+/// Returns the ttl of all locks. It is shorter than many faults, so that leases do end.
+pub(crate) fn ttl() -> Duration {
+    scaled_millis(800)
+}
+
+/// Returns for how long a call waits for its lock.
+fn wait() -> Duration {
+    scaled_millis(3_000)
+}
+
+/// Returns the backoff of a call that retries.
+fn backoff(max_millis: u64) -> Backoff {
+    let scale = u64::from(scale::get());
+    Backoff::from_millis(5 * scale, max_millis * scale)
+}
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
@@ -48,6 +62,7 @@ pub(crate) struct Orders {
     pub(crate) seed: u64,
     /// How many replicas have to confirm a lock.
     pub(crate) acks: u32,
+    pub(crate) scale: u32,
     /// Whether there are no locks but exclusive ones.
     pub(crate) only_exclusive: bool,
     pub(crate) plant: Option<Plant>,
@@ -56,14 +71,15 @@ pub(crate) struct Orders {
 impl Orders {
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let folder = self.folder.to_string_lossy().into_owned();
-        let numbers = [self.number, self.seed, u64::from(self.acks), u64::from(self.only_exclusive)];
+        let numbers =
+            [self.number, self.seed, u64::from(self.acks), u64::from(self.scale), u64::from(self.only_exclusive)];
         let plant = self.plant.map_or_else(String::new, |plant| plant.name().to_owned());
         let texts = [self.locks.clone(), self.store.clone(), folder, plant];
         texts.into_iter().chain(numbers.map(|number| number.to_string())).collect()
     }
 
     fn parse(arguments: &[String]) -> Orders {
-        let [locks, store, folder, plant, number, seed, acks, only_exclusive] = arguments else {
+        let [locks, store, folder, plant, number, seed, acks, scale, only_exclusive] = arguments else {
             panic!("{arguments:?}")
         };
         let number_of = |text: &String| text.parse::<u64>().expect("a number");
@@ -74,6 +90,7 @@ impl Orders {
             number: number_of(number),
             seed: number_of(seed),
             acks: acks.parse().expect("a number"),
+            scale: scale.parse().expect("a number"),
             only_exclusive: number_of(only_exclusive) == 1,
             plant: Plant::from_str(plant, false).ok(),
         }
@@ -83,6 +100,7 @@ impl Orders {
 /// Plays the role of a client.
 pub(crate) fn play(arguments: &[String]) {
     let orders = Orders::parse(arguments);
+    scale::set(orders.scale);
     // On one thread, so that what stops it stops all of it, as it does a whole machine.
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     // The first runtime opens files for signals that stay open as long as the process lives.
@@ -162,7 +180,7 @@ async fn connect(orders: &Orders) -> LockManager {
 }
 
 async fn build(orders: &Orders) -> Result<LockManager, LockError> {
-    let set = |builder: LockManagerBuilder| builder.ttl(TTL).command_timeout(TTL / 2).owner(owner(orders.number));
+    let set = |builder: LockManagerBuilder| builder.ttl(ttl()).command_timeout(ttl() / 2).owner(owner(orders.number));
     let locks = set(LockManager::builder().url(&orders.locks)).replica_acks(orders.acks).build().await?;
     let planted = orders.plant.map(|plant| Planted { server: orders.locks.clone(), plant });
     let journal = Journal::open(&orders.folder.join("journal"));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use distlock::{Lease, LockError, distributed_lock};
 use harness::holders::Kind;
 
-use super::TTL;
 use super::bodies::{Work, Worker};
+use super::{backoff, ttl, wait};
 
 /// Longer than any run. Nothing on the servers has a longer expiry.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
@@ -17,7 +17,7 @@ pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<Strin
 }
 
 #[distributed_lock(
-    key = "order:<order>", ttl = TTL, wait = "3s", idempotent = KEEP, fingerprint = order, lease = lease,
+    key = "order:<order>", ttl = ttl(), wait = wait(), idempotent = KEEP, fingerprint = order, lease = lease,
     manager = worker.locks.clone()
 )]
 async fn waited(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
@@ -25,7 +25,7 @@ async fn waited(worker: &Worker, order: u32, work: Work) -> Result<String, LockE
 }
 
 #[distributed_lock(
-    key = "order:<order>", ttl = TTL, retry = 20, backoff = "5ms..60ms", idempotent = KEEP, fingerprint = order, lease = lease,
+    key = "order:<order>", ttl = ttl(), retry = 20, backoff = backoff(60), idempotent = KEEP, fingerprint = order, lease = lease,
     manager = worker.locks.clone()
 )]
 async fn tried(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {

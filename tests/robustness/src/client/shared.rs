@@ -3,17 +3,17 @@
 use distlock::{LockError, distributed_lock};
 use harness::holders::Kind;
 
-use super::TTL;
 use super::bodies::{Work, Worker};
 use super::calls::PERMITS;
+use super::{backoff, ttl, wait};
 
-#[distributed_lock(key = "rw:<key>", ttl = TTL, mode = read, wait = "3s", lease = lease, manager = worker.locks.clone())]
+#[distributed_lock(key = "rw:<key>", ttl = ttl(), mode = read, wait = wait(), lease = lease, manager = worker.locks.clone())]
 pub(super) async fn read_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     worker.work(Kind::Reader, &[&format!("rw:{key}")], &lease, work).await
 }
 
 #[distributed_lock(
-    key = "rw:<key>", ttl = TTL, mode = read, retry = 30, backoff = "5ms..60ms", lease = lease,
+    key = "rw:<key>", ttl = ttl(), mode = read, retry = 30, backoff = backoff(60), lease = lease,
     manager = worker.locks.clone()
 )]
 pub(super) async fn read_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -21,14 +21,14 @@ pub(super) async fn read_tried(worker: &Worker, key: u32, work: Work) -> Result<
 }
 
 #[distributed_lock(
-    keys = ["rw:<one>", "rw:<other>"], ttl = TTL, mode = read, wait = "3s", lease = lease, manager = worker.locks.clone()
+    keys = ["rw:<one>", "rw:<other>"], ttl = ttl(), mode = read, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]
 pub(super) async fn both_read(worker: &Worker, one: u32, other: u32, work: Work) -> Result<(), LockError> {
     worker.work(Kind::Reader, &[&format!("rw:{one}"), &format!("rw:{other}")], &lease, work).await
 }
 
 #[distributed_lock(
-    key = "rw:<key>", ttl = TTL, mode = write, retry = 40, backoff = "5ms..60ms", lease = lease, fencing_token = _token,
+    key = "rw:<key>", ttl = ttl(), mode = write, retry = 40, backoff = backoff(60), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn write_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -36,7 +36,7 @@ pub(super) async fn write_tried(worker: &Worker, key: u32, work: Work) -> Result
 }
 
 #[distributed_lock(
-    key = "rw:<key>", ttl = TTL, mode = write, wait = "3s", lease = lease, fencing_token = _token,
+    key = "rw:<key>", ttl = ttl(), mode = write, wait = wait(), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -45,7 +45,7 @@ pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Resul
 
 /// The lock passes on to a reader that is nested in it, and is still there alone after that.
 #[distributed_lock(
-    key = "rw:<key>", ttl = TTL, mode = write, wait = "3s", lease = lease, fencing_token = _token,
+    key = "rw:<key>", ttl = ttl(), mode = write, wait = wait(), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
 )]
 pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -58,7 +58,7 @@ pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Resul
 
 /// It has no patience, so that it is refused where all permits are given.
 #[distributed_lock(
-    key = "p:<key>", ttl = TTL, permits = PERMITS, retry = 2, backoff = "5ms..20ms", lease = lease,
+    key = "p:<key>", ttl = ttl(), permits = PERMITS, retry = 2, backoff = backoff(20), lease = lease,
     manager = worker.locks.clone()
 )]
 pub(super) async fn permit_tried(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
@@ -66,7 +66,7 @@ pub(super) async fn permit_tried(worker: &Worker, key: u32, work: Work) -> Resul
 }
 
 #[distributed_lock(
-    key = "p:<key>", ttl = TTL, permits = PERMITS, wait = "3s", lease = lease, manager = worker.locks.clone()
+    key = "p:<key>", ttl = ttl(), permits = PERMITS, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]
 pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     worker.work(Kind::Permits(PERMITS as usize), &[&format!("p:{key}")], &lease, work).await
@@ -74,7 +74,7 @@ pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Resu
 
 /// The permit passes on to a call that is nested in it, and is still there after that.
 #[distributed_lock(
-    key = "p:<key>", ttl = TTL, permits = PERMITS, wait = "3s", lease = lease, manager = worker.locks.clone()
+    key = "p:<key>", ttl = ttl(), permits = PERMITS, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]
 pub(super) async fn permit_nested(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let (kind, name) = (Kind::Permits(PERMITS as usize), format!("p:{key}"));

@@ -15,6 +15,7 @@ use redis::{Cmd, Value, cmd};
 use super::MARK;
 use crate::history::nanos;
 use crate::journal::Journal;
+use crate::scale::scaled;
 use crate::settings::Plant;
 
 /// Passes everything on to another store, except for what the fault changes. Journals grants, saved results and slow releases.
@@ -112,7 +113,7 @@ impl ClientStore {
 
     /// A result that its release couldn't save is saved by a renewal, and the lock stays until then. So that is part of the release.
     fn note_if_slow(&self, lock: &Lock<'_>, began: u64) {
-        if now() - began > nanos(SLOW) {
+        if now() - began > nanos(scaled(SLOW)) {
             self.journal.note(&self.client, &format!("slow {} {began}", lock.token));
         }
     }
