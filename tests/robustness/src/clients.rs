@@ -64,7 +64,7 @@ impl Clients {
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
             scale: scale::get(),
-            only_exclusive: world.topology.has_only_exclusive_locks(),
+            topology: world.topology,
             plant: self.plant,
         };
         let arguments = orders.to_arguments();

@@ -5,19 +5,28 @@ use std::fmt;
 
 use harness::holders::{Hold, Kind};
 
-use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, READERS_AND_WRITERS};
+use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS};
+use crate::client::job::JOB;
 use crate::history::{Event, What, leased};
+use crate::settings::Topology;
 
 /// How often each thing happened that has to happen.
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
 /// Of a kind of lock: what is called for it. Where fewer of these calls get their locks than this, they need not come to everything.
-const KINDS: [(&[Call], usize); 5] =
-    [(&EXCLUSIVE, 200), (&READERS_AND_WRITERS, 100), (&PERMITTED, 100), (&PAYING, 100), (&CHARGING, 100)];
+const KINDS: [(&[Call], usize); 6] = [
+    (&EXCLUSIVE, 200),
+    (&READERS_AND_WRITERS, 100),
+    (&PERMITTED, 100),
+    (&PAYING, 100),
+    (&CHARGING, 100),
+    (&POSTING, 0),
+];
 /// What happens often enough for any run.
-const ALWAYS: [&str; 2] = ["counted under a lock alone", "dropped before a grant"];
-const ALWAYS_WHERE_SHARED: [&str; 2] = ["all permits given", "a reader beside a reader"];
+const ALWAYS: [&str; 3] = ["counted under a lock alone", "dropped before a grant", "granted Blocking"];
+const ALWAYS_WHERE_SHARED: [&str; 3] = ["all permits given", "a reader beside a reader", "a response replayed"];
+const ALWAYS_WITH_JOBS: [&str; 2] = ["a due time finished", "an outcome of a job saved"];
 
 /// And what does not: with how many grants of which of [`KINDS`] it is to be expected.
 const RARE: [(&str, usize, usize); 8] = [
@@ -40,12 +49,14 @@ struct Current<'a> {
 }
 
 impl Coverage {
-    pub(crate) fn of(events: &[Event], holds: &[Hold], only_exclusive: bool) -> Coverage {
+    pub(crate) fn of(events: &[Event], holds: &[Hold], topology: Topology) -> Coverage {
+        let only_exclusive = topology.has_only_exclusive_locks();
+        let of_jobs = ALWAYS_WITH_JOBS.iter().filter(|_| topology.has_jobs());
         let kinds = if only_exclusive { &KINDS[..1] } else { &KINDS[..] };
         let grants = kinds.iter().flat_map(|(calls, _)| names(calls));
         let of_shared = ALWAYS_WHERE_SHARED.iter().filter(|_| !only_exclusive);
         let rare = RARE.iter().filter(|(_, kind, _)| *kind == 0 || !only_exclusive).map(|(what, ..)| what);
-        let others = ALWAYS.iter().chain(rare).chain(of_shared).map(|what| (*what).to_owned());
+        let others = ALWAYS.iter().chain(rare).chain(of_shared).chain(of_jobs).map(|what| (*what).to_owned());
         let mut seen = Coverage(grants.chain(others).map(|what| (what, 0)).collect());
         seen.calls(events, holds);
         seen.holds(events, holds);
@@ -58,6 +69,9 @@ impl Coverage {
     }
 
     fn is_due(&self, what: &str) -> bool {
+        if ALWAYS.contains(&what) {
+            return true;
+        }
         let rare = RARE.iter().find(|(rare, ..)| *rare == what).map(|(_, kind, many)| (names(KINDS[*kind].0), *many));
         let mut of_kinds = KINDS.iter().map(|(calls, many)| (names(calls), *many));
         let of_what = rare.or_else(|| of_kinds.find(|(names, _)| names.contains(what)));
@@ -97,6 +111,9 @@ impl Coverage {
                         self.count("an effect recovered");
                     }
                 }
+                What::Replayed => self.count("a response replayed"),
+                What::Finished(_) => self.count("a due time finished"),
+                What::Saved { key, .. } if key.starts_with(JOB) => self.count("an outcome of a job saved"),
                 What::Counted(_) => self.count("counted under a lock alone"),
                 What::Got { key, .. } => {
                     let receipts = receipts.entry(key).or_default();
@@ -199,19 +216,33 @@ mod tests {
     use crate::history::read;
 
     fn seen(what: &str, journal: &str, log: &str) -> usize {
-        Coverage::of(&read(journal), &holds(log), false).0[what]
+        Coverage::of(&read(journal), &holds(log), Topology::Single).0[what]
     }
 
     #[test]
     fn where_many_calls_have_their_locks_there_is_one_of_each_kind() {
-        let missing = |calls: usize, only_exclusive| {
+        let missing = |calls: usize, topology| {
             let calls = "1 0.1 call Tried 1\n1 0.1 grant a 1\n1 0.1 done ok\n".repeat(calls);
-            let coverage = Coverage::of(&read(&calls), &[], only_exclusive);
+            let coverage = Coverage::of(&read(&calls), &[], topology);
             coverage.missing().into_iter().map(str::to_owned).collect::<Vec<_>>()
         };
-        assert_eq!([missing(1, false).len(), missing(1, true).len()], [4, 2]);
-        let many = missing(KINDS[0].1, false);
+        assert_eq!([missing(1, Topology::Single).len(), missing(1, Topology::Redlock).len()], [9, 3]);
+        let many = missing(KINDS[0].1, Topology::Single);
         assert!(many.contains(&"granted Guarded".to_owned()) && !many.contains(&"granted ReadTried".to_owned()));
+    }
+
+    #[test]
+    fn no_run_may_lack_jobs_requests_or_blocking_calls() {
+        for (what, journal) in [
+            ("granted Blocking", "1 0.1 call Blocking 1\n2 0.1 grant a 1\n"),
+            ("granted Posted", "1 0.8 call Posted 1\n2 0.8 grant a -\n"),
+            ("a response replayed", "1 0.8 replayed\n"),
+            ("a due time finished", "1 0.job finished job:0@7\n"),
+            ("an outcome of a job saved", "1 0 saved job:0@7 t\n"),
+        ] {
+            let is_missing = |journal| Coverage::of(&read(journal), &[], Topology::Single).missing().contains(&what);
+            assert!(is_missing("") && !is_missing(journal), "{what}");
+        }
     }
 
     #[test]

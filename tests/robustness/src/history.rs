@@ -96,6 +96,11 @@ pub(crate) enum What {
     },
     /// `recover` has looked for an effect: whether it has found one.
     Asked(bool),
+    /// The HTTP layer has replayed a saved response.
+    Replayed,
+    /// A run of the job has begun, or has finished. The key is that of its due time.
+    Began(String),
+    Finished(String),
     /// A counter is read, to be set to one more without a token; and it was set to that.
     Count {
         counter: String,
@@ -167,6 +172,9 @@ fn what(text: &str) -> Option<What> {
         },
         "paused" => What::Paused { effect: words.next()?.parse().ok()?, settled: words.next()?.parse().ok()? },
         "asked" => What::Asked(rest == "1"),
+        "replayed" => What::Replayed,
+        "began" => What::Began(rest.to_owned()),
+        "finished" => What::Finished(rest.to_owned()),
         "count" => What::Count { counter: words.next()?.to_owned() },
         "counted" => What::Counted(rest.parse().ok()?),
         "fault" => What::Fault(rest.to_owned()),

@@ -81,8 +81,8 @@ impl Loss {
     }
 
     pub(crate) fn concerns(&self, key: &str) -> bool {
-        // There are too many orders and charges to ask each server which ones it has.
-        let is_numerous = key.starts_with("order:") || key.starts_with("charge:");
+        // There are too many orders, charges and due times to ask each server which ones it has.
+        let is_numerous = ["order:", "charge:", "job:"].iter().any(|kind| key.starts_with(kind));
         self.keys.is_empty() || is_numerous || self.keys.iter().any(|other| other == key)
     }
 

@@ -141,7 +141,7 @@ impl Report {
     }
 
     fn coverage(&self) -> Coverage {
-        Coverage::of(&self.checked.events, &self.checked.holds, self.topology.has_only_exclusive_locks())
+        Coverage::of(&self.checked.events, &self.checked.holds, self.topology)
     }
 
     /// How calls ended, and how often.
@@ -232,10 +232,16 @@ mod tests {
 
     /// A run with enough of everything else. The watcher sees `needed` locks during their call, and `slow` ones twice after it.
     fn with_locks(needed: usize, slow: usize) -> Report {
-        let mut journal =
-            ["1 7.1 call Tried 1", "2 7.1 done dropped", "3 7.2 call Tried 2", "4 7.2 count n", "5 7.2 counted 1"]
-                .map(str::to_owned)
-                .to_vec();
+        let mut journal = [
+            "1 7.1 call Tried 1",
+            "2 7.1 done dropped",
+            "3 7.2 call Blocking 2",
+            "4 7.2 grant a 1",
+            "4 7.2 count n",
+            "5 7.2 counted 1",
+        ]
+        .map(str::to_owned)
+        .to_vec();
         for (at, locks) in [(10, 0..needed), (600_000_000, needed..needed + slow), (610_000_000, needed..needed + slow)]
         {
             journal.push(format!("{at} - looked {at}"));

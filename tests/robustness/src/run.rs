@@ -13,6 +13,7 @@ use crate::backend::Backend;
 use crate::check::{check, passes_with_stalls};
 use crate::client::calls::KEYS;
 use crate::client::charging::{finish, has_recover};
+use crate::client::job::JOB;
 use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::{What, read};
@@ -145,6 +146,8 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
         leftovers,
     };
     if let Some(keep) = settings.keeps(report.checked.violations.is_empty() && report.leftovers.is_empty()) {
+        let violations: Vec<_> = report.checked.violations.iter().map(|violation| violation.what.as_str()).collect();
+        let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
         copy(folder.path(), &keep, &world);
         println!("what was written down is kept in {}", keep.display());
     }
@@ -179,13 +182,11 @@ async fn not_free(world: &World) -> Vec<String> {
     };
     let patience = ttl() + scaled(SLACK) + LARGEST_STEP;
     let mut held = Vec::new();
-    for kind in ["x", "rw", "p"] {
-        for key in 0..KEYS {
-            let key = format!("{kind}:{key}");
-            match locks.lock(&key).wait(patience).acquire().await {
-                Ok(guard) => drop(guard.release().await),
-                Err(why) => held.push(format!("`{key}` is not free: {why}")),
-            }
+    let keys = ["x", "rw", "p"].iter().flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")));
+    for key in keys.chain([JOB.to_owned()]) {
+        match locks.lock(&key).wait(patience).acquire().await {
+            Ok(guard) => drop(guard.release().await),
+            Err(why) => held.push(format!("`{key}` is not free: {why}")),
         }
     }
     locks.shutdown(SLACK).await;
@@ -231,7 +232,7 @@ fn journal_effects(folder: &Path) -> std::io::Result<()> {
 fn copy(from: &Path, to: &Path, world: &World) {
     let _ = std::fs::create_dir_all(to);
     let to = |name: &str| to.join(format!("{}-{name}", world.topology.name()));
-    for name in ["journal", "holders"] {
+    for name in ["journal", "holders", "violations"] {
         let _ = std::fs::copy(from.join(name), to(name));
     }
     for server in world.servers() {

@@ -21,7 +21,7 @@ pub(crate) struct Settings {
     /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
-    /// How many client processes there are, with five tasks each.
+    /// How many client processes there are, with up to ten tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
     /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on a slow machine raises it by itself.
@@ -94,6 +94,8 @@ pub(crate) enum Plant {
     SaveWithoutCheck,
     /// A read of the mark of an at-most-once call finds nothing.
     MarkNotRead,
+    /// Each client has a prefix of its own, so it misses the locks and results of the others.
+    OwnPrefix,
 }
 
 impl Plant {
@@ -104,6 +106,7 @@ impl Plant {
             Plant::RenewalErrorIgnored => "renewal-error-ignored",
             Plant::SaveWithoutCheck => "save-without-check",
             Plant::MarkNotRead => "mark-not-read",
+            Plant::OwnPrefix => "own-prefix",
         }
     }
 }
@@ -117,6 +120,7 @@ impl Plant {
             }
             Plant::SaveWithoutCheck => &[Promise::Results],
             Plant::MarkNotRead => &[Promise::Effects],
+            Plant::OwnPrefix => &[Promise::Jobs],
         }
     }
 }
@@ -151,6 +155,11 @@ impl Topology {
 
     pub(crate) fn has_only_exclusive_locks(self) -> bool {
         matches!(self, Topology::Redlock | Topology::Kubernetes)
+    }
+
+    /// Whether the store can save the outcome of a scheduled job.
+    pub(crate) fn has_jobs(self) -> bool {
+        self != Topology::Redlock
     }
 
     /// Whether a quorum has each write, so that no fault excuses a forgotten lock.

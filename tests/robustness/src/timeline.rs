@@ -32,6 +32,7 @@ impl<'a> Scene<'a> {
             What::Late { key, .. } | What::Saved { key, .. } | What::Got { key, .. } | What::Effect { key, .. } => {
                 *key == violation.key
             }
+            What::Began(key) | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
             _ => false,
         };
@@ -78,6 +79,8 @@ fn line(event: &Event) -> Option<String> {
         What::Settled { token } => format!("client {} has no result of {token} left to save", event.who),
         What::Saved { token, .. } => format!("client {} has saved the result of {token}", event.who),
         What::Effect { .. } => format!("{} has its effect", event.who),
+        What::Began(_) => format!("{} begins its run", event.who),
+        What::Finished(_) => format!("{} finishes its run", event.who),
         What::Got { token, .. } => format!("{} gets the result of {token}", event.who),
         _ => return None,
     })

@@ -14,5 +14,7 @@ CREATE VIEW stands AS
         UNION ALL
         -- There may be thousands of saved results. One is of interest only if it stays for too long.
         SELECT format('lock:{%s}:result', key), expires, ''
-            FROM distlock_results WHERE expires > now() + interval '61 min'
+            FROM distlock_results
+            -- The status of a job is kept for a year.
+            WHERE expires > now() + CASE WHEN key LIKE '%@status' THEN interval '366 days' ELSE interval '61 min' END
     ) everything;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::{Excuses, Promise, Violation};
-use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, READERS_AND_WRITERS};
+use crate::client::calls::{CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, POSTING, READERS_AND_WRITERS};
+use crate::client::posting::lock_key;
 use crate::client::{MARK, owner, ttl};
 use crate::history::{Event, What, nanos};
 use crate::loss::Failed;
@@ -209,6 +210,9 @@ fn may_need(call: &str, key: &str) -> bool {
     let is_kind = match kind {
         "x" => is_any(&EXCLUSIVE),
         "rw" => is_any(&READERS_AND_WRITERS),
+        // The scheduler is one call that lasts as long as its client. So only the end of a run shows a leftover lock of a job.
+        "job" => return function == "Scheduled",
+        "order" if is_any(&POSTING) => return number.parse().is_ok_and(|order| lock_key(order) == key),
         "order" => is_any(&PAYING),
         "charge" => is_any(&CHARGING),
         _ => is_any(&PERMITTED),

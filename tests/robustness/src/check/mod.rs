@@ -11,6 +11,7 @@
 //! - `results`: once the result of a call is saved, the function doesn't run again, and all callers get that result, until a server
 //!   has forgotten it.
 //! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark, or `settle` was too short.
+//! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that, or a fault kept it from the store.
 //! - no body does anything after the deadline of its lease.
 //!
 //! Each check counts the exceptions that it makes in [`Excuses`].
@@ -26,6 +27,7 @@ mod left;
 mod ends;
 mod results;
 mod effects;
+mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,6 +50,7 @@ pub(crate) enum Promise {
     Ends,
     Results,
     Effects,
+    Jobs,
     Deadlines,
 }
 
@@ -142,6 +145,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (effects, repeated) = effects::check(&events, &failed);
     violations.extend(repeated);
     excuses.add("repeated effects of at-most-once calls", effects.excused.values().map(BTreeSet::len).sum());
+    violations.extend(jobs::check(&events, &failed, &mut excuses));
     violations.extend(events.iter().filter_map(after_deadline));
     excuses.add("steps that a pause interrupted", holds.iter().map(|hold| hold.interrupted).sum());
     violations.sort_by_key(|violation| violation.at);

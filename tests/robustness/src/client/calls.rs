@@ -10,9 +10,10 @@ use harness::holders::{NotingPolls, now};
 use super::bodies::{Work, Worker};
 use super::charging::charge;
 use super::exclusive::{
-    barred, both_tried, both_waited, bounded, finished, guarded, nested, siblings, tried, unwatched, waited,
+    barred, both_tried, both_waited, bounded, finished, guarded, nested, on_thread, siblings, tried, unwatched, waited,
 };
 use super::paying::{self, receive};
+use super::posting::post;
 use super::shared::{
     both_read, permit_nested, permit_tried, permit_waited, read_tried, read_waited, write_nested, write_tried,
     write_waited,
@@ -53,6 +54,7 @@ pub(crate) enum Call {
     BothWaited,
     BothTried,
     Guarded,
+    Blocking,
     ReadWaited,
     ReadTried,
     BothRead,
@@ -64,12 +66,13 @@ pub(crate) enum Call {
     PermitNested,
     Paid,
     Charged,
+    Posted,
 }
 
 /// What a body that takes its time is called by.
 const PATIENT: [Call; 2] = [Call::Tried, Call::Waited];
-/// Those that need two locks come to them less often, and are called more often.
-pub(crate) const EXCLUSIVE: [Call; 13] = [
+/// Those that need two locks come to them less often, and are called more often. So is `Blocking`, which no run may lack.
+pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Tried,
     Call::Waited,
     Call::Nested,
@@ -83,6 +86,8 @@ pub(crate) const EXCLUSIVE: [Call; 13] = [
     Call::BothTried,
     Call::BothTried,
     Call::Guarded,
+    Call::Blocking,
+    Call::Blocking,
 ];
 /// Readers are more than writers, so that they are there together.
 pub(crate) const READERS_AND_WRITERS: [Call; 9] = [
@@ -101,8 +106,15 @@ pub(crate) const PERMITTED: [Call; 4] = [Call::PermitWaited, Call::PermitWaited,
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
 /// The at-most-once ones. Their keys have the numbers of orders.
 pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
+/// The HTTP requests. They have the numbers of orders, too.
+pub(crate) const POSTING: [Call; 1] = [Call::Posted];
 
 impl Call {
+    /// Whether dropping the call stops its body. The history has no place for a body that outlasts its call.
+    fn is_cancellable(self) -> bool {
+        !matches!(self, Call::Blocking | Call::Posted)
+    }
+
     fn is_shared(self) -> bool {
         !EXCLUSIVE.contains(&self)
     }
@@ -121,7 +133,8 @@ fn deck(task: usize, only_exclusive: bool) -> &'static [Call] {
         3 if !only_exclusive => &READERS_AND_WRITERS,
         4 if !only_exclusive => &PERMITTED,
         5 | 6 => &PAYING,
-        7.. => &CHARGING,
+        7 => &CHARGING,
+        8.. => &POSTING,
         _ => &EXCLUSIVE,
     }
 }
@@ -153,7 +166,7 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
     worker.journal.note(&worker.name, &format!("call {call:?} {}", keys[0]));
     let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
     // Some callers have no patience: what they drop must leave nothing behind.
-    let outcome = if random.u8(..10) == 0 {
+    let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
         tokio::time::timeout(scaled_millis(random.u64(1..300)), future).await.ok()
     } else {
         Some(future.await)
@@ -175,7 +188,7 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, takes_its_time
 /// Two keys that are not the same. Who takes its time stays away from some, so that others come to something. Of these each client likes
 /// one, so that its tasks wait for one another, and pass it on.
 fn keys(random: &mut Rng, call: Call, takes_its_time: bool, likes: u32) -> [u32; 2] {
-    if PAYING.contains(&call) {
+    if matches!(call, Call::Paid | Call::Posted) {
         let back = if random.u8(..8) == 0 { random.u32(..EARLIER) } else { 0 };
         return [current_order().saturating_sub(back), 0];
     }
@@ -209,10 +222,10 @@ fn steps(random: &mut Rng, call: Call, takes_its_time: bool) -> u32 {
                 random.u32(2..40)
             }
         }
-        Call::Paid if is_long && random.bool() => random.u32(50..200),
+        Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
         // Long enough for renewals, which write the mark again.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
-        Call::Paid | Call::Charged => random.u32(1..8),
+        Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
         // All bodies together are to last about as long as one; and two locks are held for a short time.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
@@ -246,6 +259,7 @@ async fn make(
         Call::BothWaited => both_waited(worker, key, other, work).await,
         Call::BothTried => both_tried(worker, key, other, work).await,
         Call::Guarded => guarded(worker, key, work, random.bool()).await,
+        Call::Blocking => on_thread(worker, key, work).await,
         Call::ReadWaited => read_waited(worker, key, work).await,
         Call::ReadTried => read_tried(worker, key, work).await,
         Call::BothRead => both_read(worker, key, other, work).await,
@@ -256,6 +270,7 @@ async fn make(
         Call::PermitTried => permit_tried(worker, key, work).await,
         Call::PermitNested => permit_nested(worker, key, work).await,
         Call::Paid => receive(worker, key, paying::pay(worker, key, work).await),
+        Call::Posted => post(worker, key, work).await,
         Call::Charged => charge(worker, key, work, &mut random).await,
     }
 }

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use distlock::{LockError, distributed_lock};
-use harness::holders::Kind;
+use harness::holders::{Kind, NotingPolls};
+use tokio::runtime::Handle;
 
 use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
@@ -117,6 +118,21 @@ pub(super) async fn both_waited(worker: &Worker, one: u32, other: u32, work: Wor
 )]
 pub(super) async fn both_tried(worker: &Worker, one: u32, other: u32, work: Work) -> Result<(), LockError> {
     worker.work(Kind::Exclusive, &[&format!("x:{one}"), &format!("x:{other}")], &lease, work).await
+}
+
+/// Calls a synchronous function on a thread of its own.
+pub(super) async fn on_thread(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
+    let worker = worker.clone();
+    tokio::task::spawn_blocking(move || blocking(&worker, key, work)).await.expect("no call panics")
+}
+
+/// Nothing can stop a synchronous body, so it looks at its lease before each step.
+#[distributed_lock(
+    key = "x:<key>", blocking, ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
+)]
+fn blocking(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
+    let (key, work) = (format!("x:{key}"), Work { looks: true, ..work });
+    Handle::current().block_on(NotingPolls::of(worker.work(Kind::Exclusive, &[&key], &lease, work)))
 }
 
 /// By hand: the guard is released, or dropped. Nobody stops what runs beside a guard, so that it looks at its lease before each step.

@@ -5,6 +5,8 @@ mod exclusive;
 mod shared;
 mod paying;
 pub(crate) mod charging;
+pub(crate) mod posting;
+pub(crate) mod job;
 mod bodies;
 mod leaks;
 mod store;
@@ -25,7 +27,7 @@ use self::bodies::Worker;
 use self::store::{ClientStore, Planted};
 use crate::journal::Journal;
 use crate::scale::{self, scaled_millis};
-use crate::settings::Plant;
+use crate::settings::{Plant, Topology};
 
 /// Returns the ttl of all locks. It is shorter than many faults, so that leases do end.
 pub(crate) fn ttl() -> Duration {
@@ -45,8 +47,8 @@ fn backoff(max_millis: u64) -> Backoff {
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// How many more there are where results can be saved. Two make idempotent calls, and one makes at-most-once calls.
-const CUSTOMERS: usize = 3;
+/// How many more there are where results can be saved. Two make idempotent calls, one makes at-most-once calls, and one sends HTTP requests.
+const CUSTOMERS: usize = 4;
 
 /// What follows a key in the key of its mark.
 pub(crate) const MARK: &str = "%distlock.mark";
@@ -63,23 +65,21 @@ pub(crate) struct Orders {
     /// How many replicas have to confirm a lock.
     pub(crate) acks: u32,
     pub(crate) scale: u32,
-    /// Whether there are no locks but exclusive ones.
-    pub(crate) only_exclusive: bool,
+    pub(crate) topology: Topology,
     pub(crate) plant: Option<Plant>,
 }
 
 impl Orders {
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let folder = self.folder.to_string_lossy().into_owned();
-        let numbers =
-            [self.number, self.seed, u64::from(self.acks), u64::from(self.scale), u64::from(self.only_exclusive)];
+        let numbers = [self.number, self.seed, u64::from(self.acks), u64::from(self.scale)];
         let plant = self.plant.map_or_else(String::new, |plant| plant.name().to_owned());
-        let texts = [self.locks.clone(), self.store.clone(), folder, plant];
+        let texts = [self.locks.clone(), self.store.clone(), folder, plant, self.topology.name().to_owned()];
         texts.into_iter().chain(numbers.map(|number| number.to_string())).collect()
     }
 
     fn parse(arguments: &[String]) -> Orders {
-        let [locks, store, folder, plant, number, seed, acks, scale, only_exclusive] = arguments else {
+        let [locks, store, folder, plant, topology, number, seed, acks, scale] = arguments else {
             panic!("{arguments:?}")
         };
         let number_of = |text: &String| text.parse::<u64>().expect("a number");
@@ -91,7 +91,7 @@ impl Orders {
             seed: number_of(seed),
             acks: acks.parse().expect("a number"),
             scale: scale.parse().expect("a number"),
-            only_exclusive: number_of(only_exclusive) == 1,
+            topology: Topology::from_str(topology, false).expect("a topology"),
             plant: Plant::from_str(plant, false).ok(),
         }
     }
@@ -140,26 +140,36 @@ async fn call_all(orders: Orders) -> Vec<String> {
     });
     let journal = Arc::new(Journal::open(&orders.folder.join("journal")));
     let complaints = Arc::default();
-    let customers = if orders.only_exclusive { 0 } else { CUSTOMERS };
-    let tasks: Vec<_> = (0..TASKS + customers)
-        .map(|task| {
-            let worker = Worker {
-                name: format!("{}.{task}", orders.number),
-                likes: u32::from(orders.number % 2 == 1),
-                locks: locks.clone(),
-                store: store.clone(),
-                journal: journal.clone(),
-                folder: orders.folder.clone(),
-                complaints: Arc::clone(&complaints),
-            };
-            let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
-            tokio::spawn(calls::call_on(worker, random, task, orders.only_exclusive, stopping.clone()))
-        })
-        .collect();
+    let worker = |task: &str| Worker {
+        name: format!("{}.{task}", orders.number),
+        likes: u32::from(orders.number % 2 == 1),
+        locks: locks.clone(),
+        store: store.clone(),
+        journal: journal.clone(),
+        folder: orders.folder.clone(),
+        complaints: Arc::clone(&complaints),
+    };
+    let only_exclusive = orders.topology.has_only_exclusive_locks();
+    let mut tasks = Vec::new();
+    for task in 0..if only_exclusive { TASKS } else { TASKS + CUSTOMERS } {
+        let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
+        tasks.push(tokio::spawn(calls::call_on(
+            worker(&task.to_string()),
+            random,
+            task,
+            only_exclusive,
+            stopping.clone(),
+        )));
+    }
+    let job =
+        orders.topology.has_jobs().then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
     for task in tasks {
         task.await.expect("no task panics");
     }
     locks.shutdown(Duration::from_secs(10)).await;
+    if let Some(job) = job {
+        job.await.expect("no job panics");
+    }
     Mutex::into_inner(Arc::into_inner(complaints).expect("all tasks are over")).expect("nobody panicked")
 }
 
@@ -181,7 +191,11 @@ async fn connect(orders: &Orders) -> LockManager {
 
 async fn build(orders: &Orders) -> Result<LockManager, LockError> {
     let set = |builder: LockManagerBuilder| builder.ttl(ttl()).command_timeout(ttl() / 2).owner(owner(orders.number));
-    let locks = set(LockManager::builder().url(&orders.locks)).replica_acks(orders.acks).build().await?;
+    let mut builder = LockManager::builder().url(&orders.locks);
+    if orders.plant == Some(Plant::OwnPrefix) {
+        builder = builder.prefix(format!("lock:{}", orders.number));
+    }
+    let locks = set(builder).replica_acks(orders.acks).build().await?;
     let planted = orders.plant.map(|plant| Planted { server: orders.locks.clone(), plant });
     let journal = Journal::open(&orders.folder.join("journal"));
     let store = ClientStore { store: locks.store(), journal, client: orders.number.to_string(), planted };

@@ -125,9 +125,9 @@ impl ClientStore {
     }
 }
 
-/// Returns the result of a call that a request saves. A mark is saved in the same way, but changes.
+/// Returns the result of a call that a request saves. A mark and a job's status are saved in the same way, but change.
 fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
-    lock.save.filter(|_| !lock.key.ends_with(MARK))
+    lock.save.filter(|_| !lock.key.ends_with(MARK) && !lock.key.ends_with("@status"))
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]

@@ -1,0 +1,107 @@
+//! A due time of a job doesn't run again once a run has finished. It may if a server has forgotten the outcome or the lock of that due
+//! time, or if a fault kept the outcome from being saved. `exclusion` checks that runs don't overlap.
+
+use std::collections::BTreeMap;
+
+use super::{Excuses, Promise, Violation};
+use crate::client::ttl;
+use crate::history::{Event, What, nanos};
+use crate::loss::Failed;
+
+/// A run that has finished.
+struct Finished<'a> {
+    who: &'a str,
+    began: u64,
+    /// When the store confirmed an outcome of its due time.
+    saved: Option<u64>,
+}
+
+/// Compares each run with the last finished run of its due time.
+pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
+    let mut began = BTreeMap::<&str, u64>::new();
+    let mut finished = BTreeMap::<&str, Finished<'_>>::new();
+    let mut violations = Vec::new();
+    for Event { at, who, what } in events {
+        match what {
+            What::Began(key) => {
+                began.insert(who, *at);
+                let Some(earlier) = finished.get(&**key) else { continue };
+                if let Some(excuse) = excuse(key, earlier, *at, failed) {
+                    excuses.add(excuse, 1);
+                } else {
+                    let what = format!("{who} ran `{key}`, which {} had finished", earlier.who);
+                    violations.push(Violation { promise: Promise::Jobs, what, key: key.clone(), at: *at });
+                }
+            }
+            What::Finished(key) => {
+                finished.insert(key, Finished { who, began: began[&**who], saved: None });
+            }
+            What::Saved { key, .. } => {
+                if let Some(run) = finished.get_mut(&**key) {
+                    run.saved.get_or_insert(*at);
+                }
+            }
+            _ => {}
+        }
+    }
+    violations
+}
+
+/// Returns why a due time may run `again`.
+fn excuse(key: &str, earlier: &Finished<'_>, again: u64, failed: &Failed) -> Option<&'static str> {
+    let saved = earlier.saved.unwrap_or(again);
+    // A holder may learn of a loss a ttl later. A loss before the save lets a second replica get the lock of the due time.
+    let mut losses = failed.forgetting(key, earlier.began.saturating_sub(nanos(ttl())), again);
+    let client = earlier.who.split('.').next().unwrap_or_default();
+    if losses.any(|loss| loss.from <= saved || loss.forgets_result(saved)) {
+        Some("repeated due times after the store forgot a lock or an outcome")
+    } else if earlier.saved.is_none() && failed.hindered(client, earlier.began, again) {
+        Some("repeated due times whose outcome a fault kept from the store")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::read;
+    use crate::loss::STEP;
+
+    const SAVED: &str = "30 1 saved job:0@7 t\n";
+
+    /// Client 1 finishes a due time at 20, and client 2 begins it at 50.
+    fn is_wrong(more: &str) -> bool {
+        let events = read(&format!("10 1.j began job:0@7\n20 1.j finished job:0@7\n50 2.j began job:0@7\n{more}"));
+        let mut excuses = Excuses::default();
+        let violations = check(&events, &Failed::of(&events), &mut excuses);
+        assert_eq!(violations.len() + excuses.total(), 1, "a repeat is wrong, or is counted");
+        !violations.is_empty()
+    }
+
+    #[test]
+    fn a_finished_due_time_does_not_run_again() {
+        assert!(is_wrong("") && is_wrong(SAVED));
+    }
+
+    #[test]
+    fn an_unfinished_or_other_due_time_may_run() {
+        let events =
+            read("10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n");
+        assert!(check(&events, &Failed::default(), &mut Excuses::default()).is_empty());
+    }
+
+    #[test]
+    fn a_fault_excuses_only_an_unsaved_outcome_of_its_client() {
+        assert!(!is_wrong("25 - broken 1 25 26\n"));
+        assert!(is_wrong("25 - broken 2 25 26\n"));
+        assert!(is_wrong(&format!("{SAVED}25 - broken 1 25 26\n")));
+    }
+
+    #[test]
+    fn a_loss_excuses_only_if_it_takes_the_lock_or_the_outcome() {
+        let after = |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
+        assert!(!after(40, "flush") && !after(15, STEP));
+        assert!(after(40, STEP) && after(60, "flush"));
+    }
+}

@@ -1,0 +1,61 @@
+//! HTTP requests with an `Idempotency-Key`, through the tower layer. The response is a receipt, and is checked like that of a paid order.
+
+use std::fmt::Write;
+
+use bytes::Bytes;
+use distlock::http::IdempotencyLayer;
+use distlock::{Lease, LockError};
+use harness::holders::Kind;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use sha2::{Digest, Sha256};
+use tower::{Layer, ServiceExt, service_fn};
+
+use super::bodies::{Work, Worker};
+use super::paying::KEEP;
+use super::wait;
+
+const SCOPE: &str = "customer";
+
+/// Sends the request for an order, and journals the receipt. For an odd order, a duplicate gets 409 and doesn't wait.
+pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), LockError> {
+    let layer = IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);
+    let layer = if order.is_multiple_of(2) { layer.wait(wait()) } else { layer };
+    let handler = worker.clone();
+    let service = layer.layer(service_fn(move |request| handle(handler.clone(), order, work, request)));
+    let request = Request::post("/orders").header("idempotency-key", order).body(Full::default());
+    let (head, body) = service.oneshot(request.expect("a valid request")).await?.into_parts();
+    let Ok(body) = body.collect().await;
+    let text = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+    if head.status.is_success() {
+        worker.journal.note(&worker.name, &format!("got {} {text}", lock_key(order)));
+        if head.headers.contains_key("idempotent-replayed") {
+            worker.journal.note(&worker.name, "replayed");
+        }
+    } else if !["in-progress", "outcome-unknown", "unavailable"].iter().any(|problem| text.contains(problem)) {
+        worker.complain(&format!("seen a response that no fault explains: {text}"));
+    }
+    Ok(())
+}
+
+/// Responds with the token of its lock.
+async fn handle(
+    worker: Worker,
+    order: u32,
+    work: Work,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Full<Bytes>>, LockError> {
+    let lease: &Lease = request.extensions().get().expect("the layer passes the lease");
+    worker.work(Kind::Exclusive, &[&lock_key(order)], lease, Work { writes: false, ..work }).await?;
+    Ok(Response::new(lease.token().to_owned().into()))
+}
+
+/// Returns the key that the layer locks for an order, as `docs/reference/formats.md` describes it.
+pub(crate) fn lock_key(order: u32) -> String {
+    let mut key = "order:".to_owned();
+    for byte in Sha256::digest(format!("{SCOPE}\n{order}")) {
+        // Writing to a string can't fail.
+        let _ = write!(key, "{byte:02x}");
+    }
+    key
+}
