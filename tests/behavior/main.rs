@@ -92,6 +92,35 @@ const SAMPLE: &[&str] = &[
     "command::migrate_and_doctor",
 ];
 
+/// The tests of the engine, by the beginnings of their names. With `BEHAVIOR_SAMPLE=true`, only memory and Redis run all of them.
+const ENGINE: &[&str] = &[
+    "nesting::",
+    "on_drop::",
+    "reentrancy::",
+    "blocking::",
+    "runtimes::",
+    "release::",
+    "queue::local_",
+    "store::invalid_",
+];
+
+/// The tests of [`ENGINE`] that the other stores still run, because they depend on the store.
+const ENGINE_SAMPLE: &[&str] = &[
+    // A store has its own connections, tasks or threads.
+    "runtimes::lease_outlives_ended_and_blocked_runtimes",
+    "runtimes::guard_is_dropped_without_a_runtime",
+    "runtimes::ended_runtime_releases_its_locks",
+    "runtimes::manager_outlives_its_runtime",
+    "runtimes::blocked_waiter_is_overtaken",
+    "blocking::excludes_async_calls_from_any_thread",
+    "release::shutdown_frees_only_its_own_locks",
+    // Each sends a request that is rare elsewhere: for a further token, to save under a held lock, or to keep a position.
+    "reentrancy::nested_tokens_are_ordered",
+    "reentrancy::lost_lock_gets_no_token",
+    "reentrancy::result_under_held_or_added_key",
+    "queue::local_waiter_inherits_the_position",
+];
+
 /// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps the load down.
 const THREADS: usize = 24;
 
@@ -106,6 +135,11 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(THREADS);
+    for name in [SAMPLE, ENGINE, ENGINE_SAMPLE].concat() {
+        let is_prefix = ENGINE.contains(&name);
+        let matches = |test| name_of(test) == name || is_prefix && name_of(test).starts_with(name);
+        assert!(suite::all().any(matches), "a sample names `{name}`, which doesn't exist");
+    }
     let mut stores = stores();
     // A filter can't select a store together with its variants.
     if let Ok(family) = std::env::var("BEHAVIOR_STORE") {
@@ -122,6 +156,11 @@ fn main() -> ExitCode {
         std::sync::LazyLock::force(&suite::command::BINARY);
     }
     libtest_mimic::run(&arguments, trials).exit_code()
+}
+
+/// Returns a test's name without its store, such as `queue::fifo`.
+fn name_of(test: &Test) -> &'static str {
+    test.path.trim_start_matches("behavior::suite::")
 }
 
 fn is_set(variable: &str) -> bool {
@@ -180,17 +219,23 @@ impl Store {
                 self.name
             );
         }
-        let mut tests: Vec<_> = suite::all().collect();
-        if self.family != self.name && is_set("BEHAVIOR_SAMPLE") {
-            tests.retain(|test| SAMPLE.iter().any(|name| test.path.ends_with(name)));
-            assert_eq!(tests.len(), SAMPLE.len(), "`SAMPLE` names a test that doesn't exist");
-        }
+        let is_sampled = is_set("BEHAVIOR_SAMPLE");
+        let tests: Vec<_> = suite::all().filter(|test| !is_sampled || self.samples(name_of(test))).collect();
         let store = Arc::new(self);
         tests.into_iter().map(|test| store.clone().trial(test)).collect()
     }
 
+    /// Whether the store runs this test with `BEHAVIOR_SAMPLE=true`.
+    fn samples(&self, test: &str) -> bool {
+        if self.family != self.name {
+            return SAMPLE.contains(&test);
+        }
+        let is_of_engine = ENGINE.iter().any(|prefix| test.starts_with(prefix));
+        !is_of_engine || ["memory", "redis"].contains(&self.name) || ENGINE_SAMPLE.contains(&test)
+    }
+
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
-        let name = test.path.replace("behavior::suite", self.name);
+        let name = format!("{}::{}", self.name, name_of(test));
         // A build without features needs no server. A feature asks for its servers.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored =
