@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use crate::check::{Checked, Exempt};
 use crate::client::ttl;
@@ -17,13 +18,15 @@ pub(crate) struct Report {
     pub(crate) acks: u32,
     pub(crate) has_clock_faults: bool,
     pub(crate) faults: usize,
-    /// How often the machine was too slow for the time scale.
-    pub(crate) stalls: usize,
-    /// Whether there are violations, and each is a missed time limit during such a stall.
-    pub(crate) stalls_explain_violations: bool,
+    /// For how long the machine was too slow for the time scale.
+    pub(crate) stalled: Duration,
+    /// Whether each violation and each timeout is a missed time limit during such a stall.
+    pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// What was wrong in the end: locks that were not free, and what was left.
+    /// What was wrong in the end, however slow the machine is: complaints of clients, and entries in the store.
     pub(crate) leftovers: Vec<String>,
+    /// What didn't happen in time in the end: a lock wasn't free, a charge didn't finish, or a client kept tasks, threads or files.
+    pub(crate) timeouts: Vec<String>,
 }
 
 /// What a run has shown. The worst of several is the last in this order.
@@ -46,13 +49,13 @@ impl Report {
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
         let violations = &self.checked.violations;
         let is_found = |plant: Plant| violations.iter().any(|violation| plant.breaks().contains(&violation.promise));
-        let is_good = plant.map_or(violations.is_empty() && self.leftovers.is_empty(), is_found);
+        let is_good = plant.map_or(self.has_no_failure(), is_found);
         let limit = self.max_exempt();
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
         if !is_good {
-            let is_slow = plant.is_none() && self.stalls_explain_violations && self.leftovers.is_empty();
+            let is_slow = plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
             return if is_slow { Verdict::TooSlow } else { Verdict::Broken };
         }
         if self.has_too_many_slow_releases() {
@@ -64,12 +67,19 @@ impl Report {
         }
     }
 
+    pub(crate) fn has_no_failure(&self) -> bool {
+        self.checked.violations.is_empty() && self.leftovers.is_empty() && self.timeouts.is_empty()
+    }
+
     /// Returns why the run doesn't show that all promises were kept.
     pub(crate) fn shortcomings(&self) -> Vec<String> {
         let checked = &self.checked;
         let mut reasons = Vec::new();
-        if !checked.violations.is_empty() {
-            reasons.push(format!("{} violations", checked.violations.len()));
+        if let Some(first) = checked.violations.first() {
+            reasons.push(format!("{} violations ({})", checked.violations.len(), first.what));
+        }
+        if let Some(first) = self.timeouts.first() {
+            reasons.push(format!("{} timeouts in the end ({first})", self.timeouts.len()));
         }
         if self.has_too_many_slow_releases() {
             reasons.push(format!("{} slow releases among {} locks", checked.slow, checked.seen));
@@ -122,8 +132,12 @@ impl Report {
         if !excuses.is_empty() {
             notes.push(format!("excused: {}", excuses.join("; ")));
         }
-        if self.stalls > 0 {
-            notes.push(format!("{} stalls of the machine, with a lease of {:?}", self.stalls, ttl()));
+        if !self.stalled.is_zero() {
+            notes.push(format!(
+                "the machine stalled for {:.1} s in all, with a lease of {:?}",
+                self.stalled.as_secs_f64(),
+                ttl()
+            ));
         }
         if !self.has_clock_faults {
             notes.push("clock faults were left out".to_owned());
@@ -190,7 +204,7 @@ impl fmt::Display for Report {
         for reason in self.shortcomings() {
             write!(f, "\n  NOT PASSED: {reason}")?;
         }
-        for leftover in &self.leftovers {
+        for leftover in self.leftovers.iter().chain(&self.timeouts) {
             write!(f, "\n  IN THE END: {leftover}")?;
         }
         for note in self.notes() {
@@ -214,8 +228,9 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
-            stalls: 0,
-            stalls_explain_violations: false,
+            stalled: Duration::ZERO,
+            timeouts: Vec::new(),
+            stalls_explain_failures: false,
             checked,
             leftovers,
         }
@@ -256,8 +271,9 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
-            stalls: 0,
-            stalls_explain_violations: false,
+            stalled: Duration::ZERO,
+            timeouts: Vec::new(),
+            stalls_explain_failures: false,
             checked,
             leftovers: Vec::new(),
         }
@@ -272,12 +288,19 @@ mod tests {
 
     #[test]
     fn a_violation_during_a_stall_is_no_success() {
-        let mut report = Report { stalls: 1, stalls_explain_violations: true, ..with_locks(100, 0) };
+        let mut report = Report { stalls_explain_failures: true, ..with_locks(100, 0) };
         report.checked.violations = check("5 0.1 late x:1 7000000\n", "").violations;
         assert_eq!(report.verdict(None), Verdict::TooSlow);
-        assert_eq!(report.shortcomings(), ["1 violations"]);
+        assert!(report.shortcomings()[0].starts_with("1 violations (0.1 has done something"));
         report.leftovers.push("a key".to_owned());
         assert_eq!(report.verdict(None), Verdict::Broken);
+    }
+
+    #[test]
+    fn a_timeout_in_the_end_is_final_without_a_stall() {
+        let report = Report { timeouts: vec!["a task".to_owned()], ..with_locks(100, 0) };
+        assert_eq!(report.verdict(None), Verdict::Broken);
+        assert_eq!(Report { stalls_explain_failures: true, ..report }.verdict(None), Verdict::TooSlow);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use distlock::LockManager;
+use harness::holders::now;
 use tokio::task::JoinSet;
 
 use crate::backend::Backend;
@@ -70,7 +71,9 @@ async fn repeat_until_conclusive(settings: &Settings, topology: Topology, seed: 
     loop {
         let report = one(settings, topology, seed, time * length).await;
         let verdict = report.verdict(settings.plant);
-        let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && report.stalls > 0;
+        // A few stalls don't keep calls from happening.
+        let is_starved = report.stalled > scaled(time * length) / 10;
+        let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && is_starved;
         let next_scale = if is_slow { (2 * scale::get()).min(MAX_SCALE) } else { scale::get() };
         if next_scale == scale::get() {
             if verdict != Verdict::TooLittle || length == MAX_LENGTH {
@@ -123,29 +126,32 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
         made = broken => made,
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
     };
-    let mut leftovers = stopped(clients).await;
+    let end_of_faults = now();
+    let (mut leftovers, mut timeouts) = stopped(clients).await;
+    timeouts.extend(not_free(&world).await);
+    timeouts.extend(unfinished(&world, folder.path()).await);
     let stalls = probe.finish();
-    // With a fault planted, what is left says nothing new.
-    leftovers.extend(not_free(&world).await);
-    leftovers.extend(unfinished(&world, folder.path()).await);
     journal_effects(folder.path()).expect("the effects can be read");
     let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
     let (journal, holders) = (read("journal"), read("holders"));
     let checked = check(&journal, &holders);
+    let explain_violations = checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
+    let explain_timeouts = timeouts.is_empty() || stalls.iter().any(|stall| stall.to > end_of_faults);
     let report = Report {
         topology,
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
         faults: of_clients + of_servers,
-        stalls: stalls.len(),
-        stalls_explain_violations: !checked.violations.is_empty() && passes_with_stalls(&journal, &holders, &stalls),
+        stalled: stalls.iter().map(|stall| Duration::from_nanos(stall.to - stall.from)).sum(),
+        stalls_explain_failures: explain_violations && explain_timeouts,
         checked,
         leftovers,
+        timeouts,
     };
-    if let Some(keep) = settings.keeps(report.checked.violations.is_empty() && report.leftovers.is_empty()) {
+    if let Some(keep) = settings.keeps(report.has_no_failure()) {
         let violations: Vec<_> = report.checked.violations.iter().map(|violation| violation.what.as_str()).collect();
         let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
         copy(folder.path(), &keep, &world);
@@ -154,23 +160,26 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     report
 }
 
-/// Has all clients end, and says what they have not given back.
-async fn stopped(clients: Clients) -> Vec<String> {
+/// Has all clients end. Returns their complaints and crashes, and what they have not given back in time.
+async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
     for client in &clients.all {
         client.child.end_input();
     }
+    let mut complaints = Vec::new();
     let mut leaks = Vec::new();
     for client in &clients.all {
-        let leak = client.child.event("leaks").await;
-        let ended = client.child.wait().await;
-        if !leak.trim().is_empty() {
-            leaks.push(format!("a client has {leak}"));
+        for (event, found) in [("complaints", &mut complaints), ("leaks", &mut leaks)] {
+            let text = client.child.event(event).await;
+            if !text.trim().is_empty() {
+                found.push(format!("a client has {text}"));
+            }
         }
+        let ended = client.child.wait().await;
         if !ended.status.success() {
-            leaks.push(format!("a client ended badly: {}", ended.output));
+            complaints.push(format!("a client ended badly: {}", ended.output));
         }
     }
-    leaks
+    (complaints, leaks)
 }
 
 /// The locks that a newcomer can't have within one ttl after the end of all faults.

@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::history::nanos;
 use crate::loss::{Broken, CLIENTS};
 
-/// With a larger scale, a lease would outlast a ZooKeeper session.
+/// With a larger scale, a call could outlast the minute for which the harness waits for a client to end.
 pub(crate) const MAX_SCALE: u32 = 8;
 
 static SCALE: AtomicU32 = AtomicU32::new(1);

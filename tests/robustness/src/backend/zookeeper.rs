@@ -1,16 +1,21 @@
 //! ZooKeeper. It has the same faults as etcd, and none of them is noted as a loss.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use harness::daemon::Daemon;
 use harness::zookeeper::{Options, ZooKeeper};
 
 use super::{Backend, consensus};
 use crate::plan::Fault;
+use crate::scale::scaled;
 use crate::world::World;
+
+const SESSION: Duration = Duration::from_secs(10);
 
 /// Starts three servers. Elections are quick, so that a fault outlasts them.
 pub(super) async fn start() -> ZooKeeper {
-    let config = "tickTime=500\nsyncLimit=4\ninitLimit=10".to_owned();
+    let config = format!("tickTime=500\nsyncLimit=4\ninitLimit=10\nmaxSessionTimeout={}", scaled(SESSION).as_millis());
     Options { has_links: true, config, ..Options::default() }.start().await
 }
 
@@ -21,7 +26,7 @@ impl Backend for ZooKeeper {
     }
 
     fn url(&self, hosts: &str) -> String {
-        format!("zookeeper://{hosts}?session_timeout=10")
+        format!("zookeeper://{hosts}?session_timeout={}", scaled(SESSION).as_secs())
     }
 
     async fn strike(&self, _: &World, fault: &Fault) {

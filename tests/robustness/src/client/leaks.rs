@@ -18,7 +18,7 @@ pub(super) fn tasks() -> usize {
 /// Whether there are more than before, when those of connections have had their time to end.
 pub(super) async fn left_running(before: usize) -> Option<String> {
     let begin = Instant::now();
-    while tasks() > before && begin.elapsed() < PATIENCE {
+    while tasks() > before && begin.elapsed() < patience() {
         // Between two looks.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -31,7 +31,7 @@ pub(super) fn left_over(before: &Held) -> Vec<String> {
     let begin = Instant::now();
     loop {
         let more = Held::now().more_than(before);
-        if more.is_empty() || begin.elapsed() > PATIENCE {
+        if more.is_empty() || begin.elapsed() > patience() {
             return more;
         }
         // Between two looks.
@@ -39,7 +39,10 @@ pub(super) fn left_over(before: &Held) -> Vec<String> {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Returns for how long tasks and threads may outlast a shutdown.
+fn patience() -> Duration {
+    Duration::from_secs(10).max(4 * super::ttl())
+}
 
 /// More than what an allocator keeps for later.
 const NOTABLE_KILOBYTES: usize = 64 * 1024;

@@ -112,18 +112,17 @@ pub(crate) fn play(arguments: &[String]) {
     }
     let before = leaks::Held::now();
     let runtime = runtime();
-    let mut wrong = runtime.block_on(work(orders));
+    let tasks = runtime.block_on(work(orders));
     drop(runtime);
-    wrong.extend(leaks::left_over(&before));
-    emit("leaks", wrong.join("; "));
+    let leaks: Vec<_> = tasks.into_iter().chain(leaks::left_over(&before)).collect();
+    emit("leaks", leaks.join("; "));
 }
 
-/// Returns what was wrong with calls, and with what they left in the runtime.
-async fn work(orders: Orders) -> Vec<String> {
+/// Emits what was wrong with calls, and returns what they left in the runtime.
+async fn work(orders: Orders) -> Option<String> {
     let before = leaks::tasks();
-    let mut wrong = call_all(orders).await;
-    wrong.extend(leaks::left_running(before).await);
-    wrong
+    emit("complaints", call_all(orders).await.join("; "));
+    leaks::left_running(before).await
 }
 
 async fn call_all(orders: Orders) -> Vec<String> {
