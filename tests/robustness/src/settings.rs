@@ -94,8 +94,8 @@ pub(crate) enum Plant {
     SaveWithoutCheck,
     /// A read of the mark of an at-most-once call finds nothing.
     MarkNotRead,
-    /// Each client has a prefix of its own, so it misses the locks and results of the others.
-    OwnPrefix,
+    /// Every second client has another prefix, so it misses the locks and results of the others.
+    OtherPrefix,
 }
 
 impl Plant {
@@ -106,7 +106,7 @@ impl Plant {
             Plant::RenewalErrorIgnored => "renewal-error-ignored",
             Plant::SaveWithoutCheck => "save-without-check",
             Plant::MarkNotRead => "mark-not-read",
-            Plant::OwnPrefix => "own-prefix",
+            Plant::OtherPrefix => "other-prefix",
         }
     }
 }
@@ -120,7 +120,7 @@ impl Plant {
             }
             Plant::SaveWithoutCheck => &[Promise::Results],
             Plant::MarkNotRead => &[Promise::Effects],
-            Plant::OwnPrefix => &[Promise::Jobs],
+            Plant::OtherPrefix => &[Promise::Jobs],
         }
     }
 }

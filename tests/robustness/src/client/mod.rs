@@ -191,8 +191,8 @@ async fn connect(orders: &Orders) -> LockManager {
 async fn build(orders: &Orders) -> Result<LockManager, LockError> {
     let set = |builder: LockManagerBuilder| builder.ttl(ttl()).command_timeout(ttl() / 2).owner(owner(orders.number));
     let mut builder = LockManager::builder().url(&orders.locks);
-    if orders.plant == Some(Plant::OwnPrefix) {
-        builder = builder.prefix(format!("lock:{}", orders.number));
+    if orders.plant == Some(Plant::OtherPrefix) && orders.number % 2 == 1 {
+        builder = builder.prefix("lock:other");
     }
     let locks = set(builder).replica_acks(orders.acks).build().await?;
     let planted = orders.plant.map(|plant| Planted { server: orders.locks.clone(), plant });
