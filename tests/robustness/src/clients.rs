@@ -8,6 +8,7 @@ use harness::process::Child;
 use harness::proxy::Proxy;
 
 use crate::client::Orders;
+use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
@@ -62,7 +63,8 @@ impl Clients {
             number,
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
-            only_exclusive: world.topology.has_only_exclusive_locks(),
+            scale: scale::get(),
+            topology: world.topology,
             plant: self.plant,
         };
         let arguments = orders.to_arguments();

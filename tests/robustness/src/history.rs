@@ -3,11 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::client::TTL;
+use crate::client::ttl;
 use crate::loss::{Ahead, Broken, Loss};
-
-/// A lease as the library counts it: a ttl, without what clocks may differ by.
-const LEASE: Duration = TTL.saturating_sub(Duration::from_millis(10));
 
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +96,11 @@ pub(crate) enum What {
     },
     /// `recover` has looked for an effect: whether it has found one.
     Asked(bool),
+    /// The HTTP layer has replayed a saved response.
+    Replayed,
+    /// A run of the job has begun, or has finished. The key is that of its due time.
+    Began(String),
+    Finished(String),
     /// A counter is read, to be set to one more without a token; and it was set to that.
     Count {
         counter: String,
@@ -170,6 +172,9 @@ fn what(text: &str) -> Option<What> {
         },
         "paused" => What::Paused { effect: words.next()?.parse().ok()?, settled: words.next()?.parse().ok()? },
         "asked" => What::Asked(rest == "1"),
+        "replayed" => What::Replayed,
+        "began" => What::Began(rest.to_owned()),
+        "finished" => What::Finished(rest.to_owned()),
         "count" => What::Count { counter: words.next()?.to_owned() },
         "counted" => What::Counted(rest.parse().ok()?),
         "fault" => What::Fault(rest.to_owned()),
@@ -232,7 +237,9 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
 
 /// When a lease was asked for that lasts until then.
 pub(crate) fn since(until: u64) -> u64 {
-    until.saturating_sub(nanos(LEASE))
+    // The library takes 1 % and 2 ms off a lease, for the drift of clocks.
+    let drift = ttl() / 100 + Duration::from_millis(2);
+    until.saturating_sub(nanos(ttl().saturating_sub(drift)))
 }
 
 pub(crate) fn nanos(time: Duration) -> u64 {

@@ -1,9 +1,11 @@
 //! What was done, in a few lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use crate::check::{Checked, Exempt};
+use crate::client::ttl;
 use crate::coverage::Coverage;
 use crate::history::What;
 use crate::settings::{Plant, Topology};
@@ -16,9 +18,15 @@ pub(crate) struct Report {
     pub(crate) acks: u32,
     pub(crate) has_clock_faults: bool,
     pub(crate) faults: usize,
+    /// For how long the machine was too slow for the time scale.
+    pub(crate) stalled: Duration,
+    /// Whether each violation and each timeout is a missed time limit during such a stall.
+    pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// What was wrong in the end: locks that were not free, and what was left.
+    /// What was wrong in the end, however slow the machine is: complaints of clients, and entries in the store.
     pub(crate) leftovers: Vec<String>,
+    /// What didn't happen in time in the end: a lock wasn't free, a charge didn't finish, or a client kept tasks, threads or files.
+    pub(crate) timeouts: Vec<String>,
 }
 
 /// What a run has shown. The worst of several is the last in this order.
@@ -27,15 +35,13 @@ pub(crate) enum Verdict {
     /// All promises were kept; or the fault that was planted was found.
     Good,
     TooLittle,
+    /// Time limits were missed. The run fails unless it passes with a longer lease.
+    TooSlow,
     Broken,
 }
 
-/// If more of the time is exempt from the check for two holders, or more of the pairs of tokens, not enough was checked. Failovers of
-/// Sentinel take their time: a run of 42 s came to 0.42.
-const MOST_EXEMPT: f64 = 0.6;
-
-/// At most one in so many locks may be excused by a slow release. A stall of the machine delays only the few releases in flight, and
-/// a longer run dilutes these. A fault in the release hits the same share of the locks in a run of any length.
+/// At most one in so many locks may be excused by a slow release or a slow change of a mark. A stall of the machine delays only the
+/// few releases in flight. A fault in the release hits the same share of the locks at any time scale.
 const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
 impl Report {
@@ -43,21 +49,100 @@ impl Report {
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
         let violations = &self.checked.violations;
         let is_found = |plant: Plant| violations.iter().any(|violation| plant.breaks().contains(&violation.promise));
-        let is_good = plant.map_or(violations.is_empty() && self.leftovers.is_empty(), is_found);
-        match (is_good, self.is_enough()) {
-            (true, true) => Verdict::Good,
-            (true, false) => Verdict::TooLittle,
-            (false, _) => Verdict::Broken,
+        let is_good = plant.map_or(self.has_no_failure(), is_found);
+        let limit = self.max_exempt();
+        if limit == 0.0 && self.checked.exempt.is_above(limit) {
+            return Verdict::Broken;
+        }
+        if !is_good {
+            let is_slow = plant.is_none() && self.stalls_explain_failures && self.leftovers.is_empty();
+            return if is_slow { Verdict::TooSlow } else { Verdict::Broken };
+        }
+        if self.has_too_many_slow_releases() {
+            Verdict::TooSlow
+        } else if self.missing().is_empty() {
+            Verdict::Good
+        } else {
+            Verdict::TooLittle
         }
     }
 
-    /// Whether there was enough of everything for the run to prove something.
-    pub(crate) fn is_enough(&self) -> bool {
-        let has_much = self.holds_during_faults() >= 20 && self.checked.operations >= 20 && self.faults >= 3;
-        has_much
-            && self.has_checked_releases()
-            && !self.checked.exempt.is_above(MOST_EXEMPT)
-            && self.coverage().missing().is_empty()
+    pub(crate) fn has_no_failure(&self) -> bool {
+        self.checked.violations.is_empty() && self.leftovers.is_empty() && self.timeouts.is_empty()
+    }
+
+    /// Returns why the run doesn't show that all promises were kept.
+    pub(crate) fn shortcomings(&self) -> Vec<String> {
+        let checked = &self.checked;
+        let mut reasons = Vec::new();
+        if let Some(first) = checked.violations.first() {
+            reasons.push(format!("{} violations ({})", checked.violations.len(), first.what));
+        }
+        if let Some(first) = self.timeouts.first() {
+            reasons.push(format!("{} timeouts in the end ({first})", self.timeouts.len()));
+        }
+        if self.has_too_many_slow_releases() {
+            reasons.push(format!("{} slow releases among {} locks", checked.slow, checked.seen));
+        }
+        let missing = self.missing();
+        if !missing.is_empty() {
+            reasons.push(format!("too little of: {}", missing.join(", ")));
+        }
+        reasons
+    }
+
+    /// Returns what happened too rarely for the run to prove something.
+    fn missing(&self) -> Vec<String> {
+        let minimums = [
+            ("holds during faults", self.holds_during_faults() >= 20),
+            ("operations on registers", self.checked.operations >= 20),
+            ("faults", self.faults >= 3),
+            ("locks seen in the store", self.checked.seen >= 20),
+            ("time without a loss", !self.checked.exempt.is_above(self.max_exempt())),
+        ];
+        let unmet = minimums.into_iter().filter(|(_, is_met)| !is_met).map(|(what, _)| what);
+        unmet.chain(self.coverage().missing()).map(str::to_owned).collect()
+    }
+
+    /// The largest share of the time that may be exempt from the check for two holders, and of the pairs of fencing tokens. It is 0
+    /// where no fault may lose a lock.
+    fn max_exempt(&self) -> f64 {
+        match self.topology {
+            // A failover takes many seconds, and concerns all keys.
+            Topology::Sentinel => 0.6,
+            Topology::Single => 0.5,
+            // A fault hits the keys of one primary.
+            Topology::Cluster => 0.4,
+            // Only a step of a clock ends a lock.
+            Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
+            _ => 0.0,
+        }
+    }
+
+    /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let Exempt { time, pairs: (exempt, pairs) } = self.checked.exempt;
+        let mut notes = vec![format!(
+            "exempt from the check for two holders: {:.0} % of the time, {exempt} of {pairs} pairs of tokens (limit {:.0} %)",
+            time * 100.0,
+            self.max_exempt() * 100.0
+        )];
+        let excuses: Vec<_> =
+            self.checked.excuses.0.iter().map(|(excuse, count)| format!("{count} {excuse}")).collect();
+        if !excuses.is_empty() {
+            notes.push(format!("excused: {}", excuses.join("; ")));
+        }
+        if !self.stalled.is_zero() {
+            notes.push(format!(
+                "the machine stalled for {:.1} s in all, with a lease of {:?}",
+                self.stalled.as_secs_f64(),
+                ttl()
+            ));
+        }
+        if !self.has_clock_faults {
+            notes.push("clock faults were left out".to_owned());
+        }
+        notes.iter().map(|note| format!("NOTE {}: {note}", self.topology.name())).collect()
     }
 
     fn holds_during_faults(&self) -> usize {
@@ -65,12 +150,12 @@ impl Report {
         self.checked.holds.iter().filter(|hold| last.is_none_or(|last| hold.from <= last.at)).count()
     }
 
-    fn has_checked_releases(&self) -> bool {
-        self.checked.seen >= 20 && self.checked.slow * LOCKS_PER_SLOW_RELEASE <= self.checked.seen
+    fn has_too_many_slow_releases(&self) -> bool {
+        self.checked.slow * LOCKS_PER_SLOW_RELEASE > self.checked.seen
     }
 
     fn coverage(&self) -> Coverage {
-        Coverage::of(&self.checked.events, &self.checked.holds, self.topology.has_only_exclusive_locks())
+        Coverage::of(&self.checked.events, &self.checked.holds, self.topology)
     }
 
     /// How calls ended, and how often.
@@ -88,7 +173,6 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let checked = &self.checked;
-        let count = |of: fn(&harness::holders::Hold) -> usize| checked.holds.iter().map(of).sum::<usize>();
         let calls = checked.events.iter().filter(|event| matches!(event.what, What::Call(_))).count();
         let ends: Vec<_> = self.ends().into_iter().map(|(how, count)| format!("{how} {count}")).collect();
         writeln!(
@@ -102,48 +186,29 @@ impl fmt::Display for Report {
         )?;
         write!(
             f,
-            "  {} holds, {} steps ({} interrupted, not counted), {} reads and writes of registers, {} looks at the server, {} losses, {} saved results; after a server had forgotten, as documented: {} overlaps, {} late tokens",
+            "  {} holds, {} steps, {} reads and writes of registers, {} looks at the server, {} losses, {} saved results",
             checked.holds.len(),
-            count(|hold| hold.steps),
-            count(|hold| hold.interrupted),
+            checked.holds.iter().map(|hold| hold.steps).sum::<usize>(),
             checked.operations,
             checked.compared,
             checked.lost,
-            checked.saved,
-            checked.excused,
-            checked.late
+            checked.saved
         )?;
-        let Exempt { time, pairs: (exempt, pairs) } = checked.exempt;
-        write!(f, "; exempt for that: {:.0} % of the time, {exempt} of {pairs} pairs of tokens", time * 100.0)?;
-        write!(f, "\n  {} locks seen in the store, {} of them excused by a slow release", checked.seen, checked.slow)?;
-        if !self.has_checked_releases() {
-            write!(f, ": TOO FEW SEEN, OR MORE THAN 1 IN {LOCKS_PER_SLOW_RELEASE} EXCUSED")?;
-        }
-        let excused = &checked.effects.excused;
-        let repeats: usize = excused.values().map(BTreeSet::len).sum();
-        write!(
-            f,
-            "\n  {} keys with an effect of an at-most-once call, {repeats} repeats excused",
-            checked.effects.keys
-        )?;
-        for (excuse, keys) in excused {
+        write!(f, "\n  {} locks seen in the store, {} of them excused as slow", checked.seen, checked.slow)?;
+        write!(f, "\n  {} keys with an effect of an at-most-once call", checked.effects.keys)?;
+        for (excuse, keys) in &checked.effects.excused {
             let keys: Vec<_> = keys.iter().map(String::as_str).collect();
-            write!(f, "\n    {} by {excuse}: {}", keys.len(), keys.join(" "))?;
+            write!(f, "\n    {} repeats excused by {excuse}: {}", keys.len(), keys.join(" "))?;
         }
-        let coverage = self.coverage();
-        write!(f, "\n  {coverage}")?;
-        if !self.is_enough() {
-            write!(
-                f,
-                "\n  TOO LITTLE HAPPENED for this to prove anything; missing: {}",
-                coverage.missing().join(", ")
-            )?;
+        write!(f, "\n  {}", self.coverage())?;
+        for reason in self.shortcomings() {
+            write!(f, "\n  NOT PASSED: {reason}")?;
         }
-        if !self.has_clock_faults {
-            write!(f, "\nNOTE {}: clock faults were left out", self.topology.name())?;
-        }
-        for leftover in &self.leftovers {
+        for leftover in self.leftovers.iter().chain(&self.timeouts) {
             write!(f, "\n  IN THE END: {leftover}")?;
+        }
+        for note in self.notes() {
+            write!(f, "\n{note}")?;
         }
         Ok(())
     }
@@ -157,8 +222,19 @@ mod tests {
     fn verdict(journal: &str, holders: &str, leftovers: &[&str], plant: Option<Plant>) -> Verdict {
         let leftovers = leftovers.iter().map(|what| (*what).to_owned()).collect();
         let checked = check(journal, holders);
-        Report { topology: Topology::Single, seed: 1, acks: 0, has_clock_faults: true, faults: 3, checked, leftovers }
-            .verdict(plant)
+        Report {
+            topology: Topology::Single,
+            seed: 1,
+            acks: 0,
+            has_clock_faults: true,
+            faults: 3,
+            stalled: Duration::ZERO,
+            timeouts: Vec::new(),
+            stalls_explain_failures: false,
+            checked,
+            leftovers,
+        }
+        .verdict(plant)
     }
 
     #[test]
@@ -171,10 +247,16 @@ mod tests {
 
     /// A run with enough of everything else. The watcher sees `needed` locks during their call, and `slow` ones twice after it.
     fn with_locks(needed: usize, slow: usize) -> Report {
-        let mut journal =
-            ["1 7.1 call Tried 1", "2 7.1 done dropped", "3 7.2 call Tried 2", "4 7.2 count n", "5 7.2 counted 1"]
-                .map(str::to_owned)
-                .to_vec();
+        let mut journal = [
+            "1 7.1 call Tried 1",
+            "2 7.1 done dropped",
+            "3 7.2 call Blocking 2",
+            "4 7.2 grant a 1",
+            "4 7.2 count n",
+            "5 7.2 counted 1",
+        ]
+        .map(str::to_owned)
+        .to_vec();
         for (at, locks) in [(10, 0..needed), (600_000_000, needed..needed + slow), (610_000_000, needed..needed + slow)]
         {
             journal.push(format!("{at} - looked {at}"));
@@ -189,6 +271,9 @@ mod tests {
             acks: 0,
             has_clock_faults: true,
             faults: 3,
+            stalled: Duration::ZERO,
+            timeouts: Vec::new(),
+            stalls_explain_failures: false,
             checked,
             leftovers: Vec::new(),
         }
@@ -197,8 +282,43 @@ mod tests {
     #[test]
     fn slow_releases_are_counted_and_bounded() {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
-        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooLittle);
+        assert_eq!(with_locks(98, 2).verdict(None), Verdict::TooSlow);
         assert!(with_locks(98, 2).to_string().contains("100 locks seen in the store, 2 of them excused"));
+    }
+
+    #[test]
+    fn a_violation_during_a_stall_is_no_success() {
+        let mut report = Report { stalls_explain_failures: true, ..with_locks(100, 0) };
+        report.checked.violations = check("5 0.1 late x:1 7000000\n", "").violations;
+        assert_eq!(report.verdict(None), Verdict::TooSlow);
+        assert!(report.shortcomings()[0].starts_with("1 violations (0.1 has done something"));
+        report.leftovers.push("a key".to_owned());
+        assert_eq!(report.verdict(None), Verdict::Broken);
+    }
+
+    #[test]
+    fn a_timeout_in_the_end_is_final_without_a_stall() {
+        let report = Report { timeouts: vec!["a task".to_owned()], ..with_locks(100, 0) };
+        assert_eq!(report.verdict(None), Verdict::Broken);
+        assert_eq!(Report { stalls_explain_failures: true, ..report }.verdict(None), Verdict::TooSlow);
+    }
+
+    #[test]
+    fn a_good_run_notes_its_excuses() {
+        assert!(
+            with_locks(99, 1).to_string().contains("\nNOTE redlock: excused: 1 leftover locks with a slow release")
+        );
+    }
+
+    #[test]
+    fn each_setup_limits_the_exempt_share() {
+        let verdict = |time, has_clock_faults| {
+            let mut report = Report { has_clock_faults, ..with_locks(100, 0) };
+            report.checked.exempt.time = time;
+            report.verdict(None)
+        };
+        assert_eq!([verdict(0.2, true), verdict(0.3, true)], [Verdict::Good, Verdict::TooLittle]);
+        assert_eq!([verdict(0.0, false), verdict(0.01, false)], [Verdict::Good, Verdict::Broken]);
     }
 
     #[test]

@@ -7,17 +7,20 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use distlock::LockManager;
+use harness::holders::now;
 use tokio::task::JoinSet;
 
 use crate::backend::Backend;
-use crate::check::check;
-use crate::client::TTL;
+use crate::check::{check, passes_with_stalls};
 use crate::client::calls::KEYS;
 use crate::client::charging::{finish, has_recover};
+use crate::client::job::JOB;
+use crate::client::ttl;
 use crate::clients::Clients;
 use crate::history::{What, read};
 use crate::plan::Plan;
 use crate::report::{Report, Verdict};
+use crate::scale::{self, MAX_SCALE, StallProbe, scaled, scaled_millis};
 use crate::settings::{Settings, Topology};
 use crate::world::World;
 use crate::{inject, timeline, watch};
@@ -30,24 +33,19 @@ const LARGEST_STEP: Duration = Duration::from_secs(5);
 const FORGET: Duration = Duration::from_secs(20);
 /// For how long the clients go on after the last fault. Where they share their links, faults excuse nearly every leftover lock before that.
 const FAULT_FREE: Duration = Duration::from_secs(3);
+/// By which factor a run in which too little happened is made longer at most.
+const MAX_LENGTH: u32 = 4;
 /// How many charges are finished at once in the end.
 const FINISHERS: usize = 8;
 
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
     let topologies = settings.topologies();
-    println!("seed {seed}; {} topologies, {:.0} s each", topologies.len(), topologies[0].1.as_secs_f64());
+    println!("NOTE seed {seed}; {} topologies, {:.0} s each", topologies.len(), topologies[0].1.as_secs_f64());
     let mut verdicts = Vec::new();
     for (topology, time) in topologies {
         let begin = Instant::now();
-        let mut report = one(settings, topology, seed, time).await;
-        // A slow machine needs longer for the same calls. A broken promise or a missed planted fault is final.
-        for factor in [2, 4] {
-            if report.verdict(settings.plant) == Verdict::TooLittle {
-                println!("{report}\n{} runs again, {factor} times as long", topology.name());
-                report = one(settings, topology, seed, time * factor).await;
-            }
-        }
+        let report = repeat_until_conclusive(settings, topology, seed, time).await;
         tell(&report);
         verdicts.push(report.verdict(settings.plant));
         println!("  {:.0} s in all", begin.elapsed().as_secs_f64());
@@ -58,9 +56,42 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
         (Some(plant), Verdict::Broken) => println!("NOT FOUND: the planted fault `{}`", plant.name()),
         (None, Verdict::Good) => println!("all promises were kept"),
         (None, Verdict::Broken) => println!("NOT ALL PROMISES WERE KEPT; again with --seed {seed}"),
+        (_, Verdict::TooSlow) => println!("TOO SLOW even with the longest lease; again with --seed {seed}"),
         (_, Verdict::TooLittle) => println!("TOO LITTLE HAPPENED to prove anything; try more --minutes"),
     }
     if worst == Verdict::Good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs one topology, and repeats it with a longer lease if the machine was too slow, or for longer if too little happened. A
+/// violation that no stall explains is final, and so is a planted fault that wasn't found.
+async fn repeat_until_conclusive(settings: &Settings, topology: Topology, seed: u64, time: Duration) -> Report {
+    scale::set(settings.time_scale);
+    let mut length = 1;
+    let mut repeats = 0;
+    loop {
+        let report = one(settings, topology, seed, time * length).await;
+        let verdict = report.verdict(settings.plant);
+        // A few stalls don't keep calls from happening.
+        let is_starved = report.stalled > scaled(time * length) / 10;
+        let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && is_starved;
+        let next_scale = if is_slow { (2 * scale::get()).min(MAX_SCALE) } else { scale::get() };
+        if next_scale == scale::get() {
+            if verdict != Verdict::TooLittle || length == MAX_LENGTH {
+                return report;
+            }
+            length *= 2;
+        }
+        tell(&report);
+        scale::set(next_scale);
+        repeats += 1;
+        println!(
+            "NOTE {}: REPEAT {repeats}, with a lease of {:?} and for {:.0} s, because of {}",
+            topology.name(),
+            ttl(),
+            scaled(time * length).as_secs_f64(),
+            report.shortcomings().join(" and ")
+        );
+    }
 }
 
 /// Prints a report, with the first violations as timelines.
@@ -68,9 +99,6 @@ fn tell(report: &Report) {
     println!("{report}");
     for violation in report.checked.violations.iter().take(3) {
         println!("{}", timeline::told(violation, &report.checked));
-    }
-    if !report.checked.violations.is_empty() {
-        println!("{} violations", report.checked.violations.len());
     }
 }
 
@@ -83,80 +111,91 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
         plan.remove_clock_faults();
     }
     let mut clients = Clients::start(&world, settings.clients, seed, folder.path().to_owned(), settings.plant).await;
-    let until = Instant::now() + time;
+    let until = Instant::now() + scaled(time);
+    let probe = StallProbe::start();
     let broken = async {
         let made = tokio::join!(
             inject::break_clients(&world, &mut clients, &plan.of_clients, until),
             inject::break_servers(&world, &plan.of_servers, until),
         );
         world.note("fault no more");
-        tokio::time::sleep(FAULT_FREE).await;
+        tokio::time::sleep(scaled(FAULT_FREE)).await;
         made
     };
     let (of_clients, of_servers) = tokio::select! {
         made = broken => made,
         () = watch::watch(&world) => unreachable!("nobody tells it to end"),
     };
-    let mut leftovers = stopped(clients).await;
-    // With a fault planted, what is left says nothing new.
-    leftovers.extend(not_free(&world).await);
-    leftovers.extend(unfinished(&world, folder.path()).await);
+    let end_of_faults = now();
+    let (mut leftovers, mut timeouts) = stopped(clients).await;
+    timeouts.extend(not_free(&world).await);
+    timeouts.extend(unfinished(&world, folder.path()).await);
+    let stalls = probe.finish();
     journal_effects(folder.path()).expect("the effects can be read");
-    let left = world.leftovers(FORGET + TTL + SLACK).await;
+    let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
     let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
-    let checked = check(&read("journal"), &read("holders"));
+    let (journal, holders) = (read("journal"), read("holders"));
+    let checked = check(&journal, &holders);
+    let explain_violations = checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
+    let explain_timeouts = timeouts.is_empty() || stalls.iter().any(|stall| stall.to > end_of_faults);
     let report = Report {
         topology,
         seed,
         acks: world.acks,
         has_clock_faults: world.has_clock_faults,
         faults: of_clients + of_servers,
+        stalled: stalls.iter().map(|stall| Duration::from_nanos(stall.to - stall.from)).sum(),
+        stalls_explain_failures: explain_violations && explain_timeouts,
         checked,
         leftovers,
+        timeouts,
     };
-    if let Some(keep) = settings.keeps(report.verdict(None) != Verdict::Broken) {
+    if let Some(keep) = settings.keeps(report.has_no_failure()) {
+        let violations: Vec<_> = report.checked.violations.iter().map(|violation| violation.what.as_str()).collect();
+        let _ = std::fs::write(folder.path().join("violations"), violations.join("\n"));
         copy(folder.path(), &keep, &world);
         println!("what was written down is kept in {}", keep.display());
     }
     report
 }
 
-/// Has all clients end, and says what they have not given back.
-async fn stopped(clients: Clients) -> Vec<String> {
+/// Has all clients end. Returns their complaints and crashes, and what they have not given back in time.
+async fn stopped(clients: Clients) -> (Vec<String>, Vec<String>) {
     for client in &clients.all {
         client.child.end_input();
     }
+    let mut complaints = Vec::new();
     let mut leaks = Vec::new();
     for client in &clients.all {
-        let leak = client.child.event("leaks").await;
-        let ended = client.child.wait().await;
-        if !leak.trim().is_empty() {
-            leaks.push(format!("a client has {leak}"));
+        for (event, found) in [("complaints", &mut complaints), ("leaks", &mut leaks)] {
+            let text = client.child.event(event).await;
+            if !text.trim().is_empty() {
+                found.push(format!("a client has {text}"));
+            }
         }
+        let ended = client.child.wait().await;
         if !ended.status.success() {
-            leaks.push(format!("a client ended badly: {}", ended.output));
+            complaints.push(format!("a client ended badly: {}", ended.output));
         }
     }
-    leaks
+    (complaints, leaks)
 }
 
 /// The locks that a newcomer can't have within one ttl after the end of all faults.
 async fn not_free(world: &World) -> Vec<String> {
-    let locks = LockManager::builder().url(world.login_url(&[])).ttl(Duration::from_secs(3)).build().await;
+    let locks = LockManager::builder().url(world.login_url(&[])).ttl(scaled_millis(3_000)).build().await;
     let locks = match locks {
         Ok(locks) => locks,
         Err(why) => return vec![format!("nobody can connect any more: {why}")],
     };
-    let patience = TTL + SLACK + LARGEST_STEP;
+    let patience = ttl() + scaled(SLACK) + LARGEST_STEP;
     let mut held = Vec::new();
-    for kind in ["x", "rw", "p"] {
-        for key in 0..KEYS {
-            let key = format!("{kind}:{key}");
-            match locks.lock(&key).wait(patience).acquire().await {
-                Ok(guard) => drop(guard.release().await),
-                Err(why) => held.push(format!("`{key}` is not free: {why}")),
-            }
+    let keys = ["x", "rw", "p"].iter().flat_map(|kind| (0..KEYS).map(move |key| format!("{kind}:{key}")));
+    for key in keys.chain([JOB.to_owned()]) {
+        match locks.lock(&key).wait(patience).acquire().await {
+            Ok(guard) => drop(guard.release().await),
+            Err(why) => held.push(format!("`{key}` is not free: {why}")),
         }
     }
     locks.shutdown(SLACK).await;
@@ -178,7 +217,7 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     for numbers in numbers.chunks(FINISHERS) {
         let calls = numbers.iter().map(|&number| {
             let (locks, folder) = (locks.clone(), folder.to_owned());
-            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + SLACK).await }
+            async move { finish(&locks, &folder, number, FORGET + LARGEST_STEP + scaled(SLACK)).await }
         });
         failures.extend(calls.collect::<JoinSet<_>>().join_all().await.into_iter().filter_map(Result::err));
         // Each failure takes long.
@@ -202,7 +241,7 @@ fn journal_effects(folder: &Path) -> std::io::Result<()> {
 fn copy(from: &Path, to: &Path, world: &World) {
     let _ = std::fs::create_dir_all(to);
     let to = |name: &str| to.join(format!("{}-{name}", world.topology.name()));
-    for name in ["journal", "holders"] {
+    for name in ["journal", "holders", "violations"] {
         let _ = std::fs::copy(from.join(name), to(name));
     }
     for server in world.servers() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 
 use crate::check::Promise;
+use crate::scale::MAX_SCALE;
 
 /// Tries to break the promises of distlock at random.
 #[derive(Debug, Parser)]
@@ -20,9 +21,12 @@ pub(crate) struct Settings {
     /// Where the locks are: single, sentinel, cluster, redlock, postgres, mysql, etcd, zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
-    /// How many client processes there are, with five tasks each.
+    /// How many client processes there are, with up to ten tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
+    /// The factor by which the lease of 800 ms and all other times are stretched at first. A run on a slow machine raises it by itself.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
+    pub(crate) time_scale: u32,
     /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
     #[arg(long)]
     pub(crate) no_clock_faults: bool,
@@ -90,6 +94,8 @@ pub(crate) enum Plant {
     SaveWithoutCheck,
     /// A read of the mark of an at-most-once call finds nothing.
     MarkNotRead,
+    /// Every second client has another prefix, so it misses the locks and results of the others.
+    OtherPrefix,
 }
 
 impl Plant {
@@ -100,6 +106,7 @@ impl Plant {
             Plant::RenewalErrorIgnored => "renewal-error-ignored",
             Plant::SaveWithoutCheck => "save-without-check",
             Plant::MarkNotRead => "mark-not-read",
+            Plant::OtherPrefix => "other-prefix",
         }
     }
 }
@@ -113,6 +120,7 @@ impl Plant {
             }
             Plant::SaveWithoutCheck => &[Promise::Results],
             Plant::MarkNotRead => &[Promise::Effects],
+            Plant::OtherPrefix => &[Promise::Jobs],
         }
     }
 }
@@ -147,6 +155,11 @@ impl Topology {
 
     pub(crate) fn has_only_exclusive_locks(self) -> bool {
         matches!(self, Topology::Redlock | Topology::Kubernetes)
+    }
+
+    /// Whether the store can save the outcome of a scheduled job.
+    pub(crate) fn has_jobs(self) -> bool {
+        self != Topology::Redlock
     }
 
     /// Whether a quorum has each write, so that no fault excuses a forgotten lock.

@@ -8,6 +8,7 @@ use harness::holders::Hold;
 use crate::check::{Checked, Violation};
 use crate::history::{Event, What};
 use crate::loss::Loss;
+use crate::scale::scaled_nanos;
 
 /// So much before and after is shown.
 const AROUND: u64 = 800_000_000;
@@ -22,7 +23,8 @@ struct Scene<'a> {
 
 impl<'a> Scene<'a> {
     fn of(violation: &Violation, checked: &'a Checked) -> Scene<'a> {
-        let (from, to) = (violation.at.saturating_sub(AROUND), violation.at.saturating_add(AROUND));
+        let (from, to) =
+            (violation.at.saturating_sub(scaled_nanos(AROUND)), violation.at.saturating_add(scaled_nanos(AROUND)));
         let holds = checked.holds.iter().filter(|hold| hold.key == violation.key && hold.to >= from && hold.from <= to);
         let holds: Vec<&Hold> = holds.collect();
         let is_part = |event: &&Event| match &event.what {
@@ -30,6 +32,7 @@ impl<'a> Scene<'a> {
             What::Late { key, .. } | What::Saved { key, .. } | What::Got { key, .. } | What::Effect { key, .. } => {
                 *key == violation.key
             }
+            What::Began(key) | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
             _ => false,
         };
@@ -76,6 +79,8 @@ fn line(event: &Event) -> Option<String> {
         What::Settled { token } => format!("client {} has no result of {token} left to save", event.who),
         What::Saved { token, .. } => format!("client {} has saved the result of {token}", event.who),
         What::Effect { .. } => format!("{} has its effect", event.who),
+        What::Began(_) => format!("{} begins its run", event.who),
+        What::Finished(_) => format!("{} finishes its run", event.who),
         What::Got { token, .. } => format!("{} gets the result of {token}", event.who),
         _ => return None,
     })

@@ -11,7 +11,10 @@
 //! - `results`: once the result of a call is saved, the function doesn't run again, and all callers get that result, until a server
 //!   has forgotten it.
 //! - `effects`: an at-most-once call has no second effect, unless a server has forgotten its mark, or `settle` was too short.
+//! - `jobs`: a due time doesn't run again once it has finished, unless a server has forgotten that, or a fault kept it from the store.
 //! - no body does anything after the deadline of its lease.
+//!
+//! Each check counts the exceptions that it makes in [`Excuses`].
 //!
 //! That all is free in the end, and nothing is left, is looked at in the end, by `run`.
 
@@ -24,13 +27,16 @@ mod left;
 mod ends;
 mod results;
 mod effects;
+mod jobs;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use harness::holders::{Hold, holds};
 
 use self::effects::Effects;
 use self::left::Left;
 use crate::history::{Event, What, leased, read};
-use crate::loss::Failed;
+use crate::loss::{Broken, Failed};
 
 /// What is promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +50,7 @@ pub(crate) enum Promise {
     Ends,
     Results,
     Effects,
+    Jobs,
     Deadlines,
 }
 
@@ -61,10 +68,7 @@ pub(crate) struct Violation {
 pub(crate) struct Checked {
     pub(crate) events: Vec<Event>,
     pub(crate) holds: Vec<Hold>,
-    /// Overlaps that the documentation allows.
-    pub(crate) excused: usize,
-    /// Holders with a lower token than an earlier one, as it allows, too.
-    pub(crate) late: usize,
+    pub(crate) excuses: Excuses,
     pub(crate) exempt: Exempt,
     /// How many writes and reads of registers were checked.
     pub(crate) operations: usize,
@@ -72,7 +76,7 @@ pub(crate) struct Checked {
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of these outlasted their calls, and were excused by a slow release on an overloaded machine.
+    /// How many of these outlasted their calls, and were excused by a slow release or a slow change of a mark.
     pub(crate) slow: usize,
     /// How many calls ended as lost, and were checked for that.
     pub(crate) lost: usize,
@@ -80,6 +84,23 @@ pub(crate) struct Checked {
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
     pub(crate) violations: Vec<Violation>,
+}
+
+/// Counts what would have been a violation without an exception in its check, by a description of each exception.
+#[derive(Debug, Default)]
+pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
+
+impl Excuses {
+    fn add(&mut self, excuse: &'static str, count: usize) {
+        if count > 0 {
+            *self.0.entry(excuse).or_default() += count;
+        }
+    }
+
+    #[cfg(test)]
+    fn total(&self) -> usize {
+        self.0.values().sum()
+    }
 }
 
 /// How much could not be checked, since a server might have forgotten.
@@ -103,41 +124,40 @@ impl Exempt {
 pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
-    let (mut violations, excused) = exclusion::check(&holds, &events, &leased, &failed);
+    let mut excuses = Excuses::default();
+    let (mut violations, overlaps) = exclusion::check(&holds, &events, &leased, &failed);
+    excuses.add("overlaps after the store forgot a lock", overlaps);
     let fences = fences::check(&holds, &events, &failed);
     violations.extend(fences.violations);
+    excuses.add("low fencing tokens after the store forgot a lock", fences.late);
     let (operations, unserializable) = registers::check(&events);
     violations.extend(unserializable);
     let forgotten: Vec<_> = failed.losses.iter().map(|loss| (loss.from, loss.to)).collect();
-    violations.extend(counters::check(&events, &forgotten));
-    let (overlong, compared) = leases::check(&holds, &events, &leased, &failed);
+    violations.extend(counters::check(&events, &forgotten, &mut excuses));
+    let (overlong, compared) = leases::check(&holds, &events, &leased, &failed, &mut excuses);
     violations.extend(overlong);
-    let Left { violations: left, seen, slow } = left::check(&events, &failed);
+    let Left { violations: left, seen, slow } = left::check(&events, &failed, &mut excuses);
     violations.extend(left);
-    let (lost, untrue) = ends::check(&events, &failed);
+    let (lost, untrue) = ends::check(&events, &failed, &mut excuses);
     violations.extend(untrue);
-    let (saved, not_once) = results::check(&holds, &events, &leased, &failed);
+    let (saved, not_once) = results::check(&holds, &events, &leased, &failed, &mut excuses);
     violations.extend(not_once);
     let (effects, repeated) = effects::check(&events, &failed);
     violations.extend(repeated);
+    excuses.add("repeated effects of at-most-once calls", effects.excused.values().map(BTreeSet::len).sum());
+    violations.extend(jobs::check(&events, &failed, &mut excuses));
     violations.extend(events.iter().filter_map(after_deadline));
+    excuses.add("steps that a pause interrupted", holds.iter().map(|hold| hold.interrupted).sum());
     violations.sort_by_key(|violation| violation.at);
     let exempt = Exempt { time: failed.share_of_time(&events), pairs: (fences.exempt, fences.pairs) };
-    Checked {
-        events,
-        holds,
-        excused,
-        late: fences.late,
-        exempt,
-        operations,
-        compared,
-        seen,
-        slow,
-        lost,
-        saved,
-        effects,
-        violations,
-    }
+    Checked { events, holds, excuses, exempt, operations, compared, seen, slow, lost, saved, effects, violations }
+}
+
+/// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts time limits, such as those for a
+/// release or for noticing a loss. It never excuses two holders of a lock that the store has kept.
+pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
+    let lines: Vec<_> = stalls.iter().map(|stall| format!("{} - {}\n", stall.to, stall.line())).collect();
+    check(&(lines.concat() + journal), holders).violations.is_empty()
 }
 
 /// The number of the client that holds.
@@ -159,6 +179,17 @@ fn after_deadline(event: &Event) -> Option<Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stall_explains_only_a_delay_at_its_time() {
+        let stall = |from| [Broken { who: crate::loss::CLIENTS.to_owned(), from, to: from + 100 }];
+        let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
+            600000000 - stands x:1 t client-7 0\n";
+        assert!(passes_with_stalls(late, "", &stall(400_000_000)));
+        assert!(!passes_with_stalls(late, "", &stall(700_000_000)));
+        let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
+        assert!(!passes_with_stalls("", two, &stall(0)));
+    }
 
     #[test]
     fn what_is_done_after_a_deadline_is_a_violation() {

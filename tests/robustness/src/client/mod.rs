@@ -5,6 +5,8 @@ mod exclusive;
 mod shared;
 mod paying;
 pub(crate) mod charging;
+pub(crate) mod posting;
+pub(crate) mod job;
 mod bodies;
 mod leaks;
 mod store;
@@ -16,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use distlock::{LockError, LockManager, LockManagerBuilder};
+use distlock::{Backoff, LockError, LockManager, LockManagerBuilder};
 use fastrand::Rng;
 use harness::process::emit;
 use redis::AsyncConnectionConfig;
@@ -24,15 +26,29 @@ use redis::AsyncConnectionConfig;
 use self::bodies::Worker;
 use self::store::{ClientStore, Planted};
 use crate::journal::Journal;
-use crate::settings::Plant;
+use crate::scale::{self, scaled_millis};
+use crate::settings::{Plant, Topology};
 
-/// Of all locks. Shorter than what stops and silences, so that leases do end.
-pub(crate) const TTL: Duration = Duration::from_millis(800);
+/// Returns the ttl of all locks. It is shorter than many faults, so that leases do end.
+pub(crate) fn ttl() -> Duration {
+    scaled_millis(800)
+}
+
+/// Returns for how long a call waits for its lock.
+fn wait() -> Duration {
+    scaled_millis(3_000)
+}
+
+/// Returns the backoff of a call that retries.
+fn backoff(max_millis: u64) -> Backoff {
+    let scale = u64::from(scale::get());
+    Backoff::from_millis(5 * scale, max_millis * scale)
+}
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// How many more there are where results can be saved. Two make idempotent calls, and one makes at-most-once calls.
-const CUSTOMERS: usize = 3;
+/// How many more there are where results can be saved. Two make idempotent calls, one makes at-most-once calls, and one sends HTTP requests.
+const CUSTOMERS: usize = 4;
 
 /// What follows a key in the key of its mark.
 pub(crate) const MARK: &str = "%distlock.mark";
@@ -48,22 +64,22 @@ pub(crate) struct Orders {
     pub(crate) seed: u64,
     /// How many replicas have to confirm a lock.
     pub(crate) acks: u32,
-    /// Whether there are no locks but exclusive ones.
-    pub(crate) only_exclusive: bool,
+    pub(crate) scale: u32,
+    pub(crate) topology: Topology,
     pub(crate) plant: Option<Plant>,
 }
 
 impl Orders {
     pub(crate) fn to_arguments(&self) -> Vec<String> {
         let folder = self.folder.to_string_lossy().into_owned();
-        let numbers = [self.number, self.seed, u64::from(self.acks), u64::from(self.only_exclusive)];
+        let numbers = [self.number, self.seed, u64::from(self.acks), u64::from(self.scale)];
         let plant = self.plant.map_or_else(String::new, |plant| plant.name().to_owned());
-        let texts = [self.locks.clone(), self.store.clone(), folder, plant];
+        let texts = [self.locks.clone(), self.store.clone(), folder, plant, self.topology.name().to_owned()];
         texts.into_iter().chain(numbers.map(|number| number.to_string())).collect()
     }
 
     fn parse(arguments: &[String]) -> Orders {
-        let [locks, store, folder, plant, number, seed, acks, only_exclusive] = arguments else {
+        let [locks, store, folder, plant, topology, number, seed, acks, scale] = arguments else {
             panic!("{arguments:?}")
         };
         let number_of = |text: &String| text.parse::<u64>().expect("a number");
@@ -74,7 +90,8 @@ impl Orders {
             number: number_of(number),
             seed: number_of(seed),
             acks: acks.parse().expect("a number"),
-            only_exclusive: number_of(only_exclusive) == 1,
+            scale: scale.parse().expect("a number"),
+            topology: Topology::from_str(topology, false).expect("a topology"),
             plant: Plant::from_str(plant, false).ok(),
         }
     }
@@ -83,6 +100,7 @@ impl Orders {
 /// Plays the role of a client.
 pub(crate) fn play(arguments: &[String]) {
     let orders = Orders::parse(arguments);
+    scale::set(orders.scale);
     // On one thread, so that what stops it stops all of it, as it does a whole machine.
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     // The first runtime opens files for signals that stay open as long as the process lives.
@@ -94,18 +112,17 @@ pub(crate) fn play(arguments: &[String]) {
     }
     let before = leaks::Held::now();
     let runtime = runtime();
-    let mut wrong = runtime.block_on(work(orders));
+    let tasks = runtime.block_on(work(orders));
     drop(runtime);
-    wrong.extend(leaks::left_over(&before));
-    emit("leaks", wrong.join("; "));
+    let leaks: Vec<_> = tasks.into_iter().chain(leaks::left_over(&before)).collect();
+    emit("leaks", leaks.join("; "));
 }
 
-/// Returns what was wrong with calls, and with what they left in the runtime.
-async fn work(orders: Orders) -> Vec<String> {
+/// Emits what was wrong with calls, and returns what they left in the runtime.
+async fn work(orders: Orders) -> Option<String> {
     let before = leaks::tasks();
-    let mut wrong = call_all(orders).await;
-    wrong.extend(leaks::left_running(before).await);
-    wrong
+    emit("complaints", call_all(orders).await.join("; "));
+    leaks::left_running(before).await
 }
 
 async fn call_all(orders: Orders) -> Vec<String> {
@@ -122,26 +139,36 @@ async fn call_all(orders: Orders) -> Vec<String> {
     });
     let journal = Arc::new(Journal::open(&orders.folder.join("journal")));
     let complaints = Arc::default();
-    let customers = if orders.only_exclusive { 0 } else { CUSTOMERS };
-    let tasks: Vec<_> = (0..TASKS + customers)
-        .map(|task| {
-            let worker = Worker {
-                name: format!("{}.{task}", orders.number),
-                likes: u32::from(orders.number % 2 == 1),
-                locks: locks.clone(),
-                store: store.clone(),
-                journal: journal.clone(),
-                folder: orders.folder.clone(),
-                complaints: Arc::clone(&complaints),
-            };
-            let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
-            tokio::spawn(calls::call_on(worker, random, task, orders.only_exclusive, stopping.clone()))
-        })
-        .collect();
+    let worker = |task: &str| Worker {
+        name: format!("{}.{task}", orders.number),
+        likes: u32::from(orders.number % 2 == 1),
+        locks: locks.clone(),
+        store: store.clone(),
+        journal: journal.clone(),
+        folder: orders.folder.clone(),
+        complaints: Arc::clone(&complaints),
+    };
+    let only_exclusive = orders.topology.has_only_exclusive_locks();
+    let mut tasks = Vec::new();
+    for task in 0..if only_exclusive { TASKS } else { TASKS + CUSTOMERS } {
+        let random = Rng::with_seed(orders.seed.wrapping_mul(31).wrapping_add(task as u64));
+        tasks.push(tokio::spawn(calls::call_on(
+            worker(&task.to_string()),
+            random,
+            task,
+            only_exclusive,
+            stopping.clone(),
+        )));
+    }
+    let job =
+        orders.topology.has_jobs().then(|| tokio::spawn(job::schedule(worker("job"), Rng::with_seed(orders.seed))));
     for task in tasks {
         task.await.expect("no task panics");
     }
     locks.shutdown(Duration::from_secs(10)).await;
+    if let Some(job) = job {
+        job.await.expect("no job panics");
+    }
     Mutex::into_inner(Arc::into_inner(complaints).expect("all tasks are over")).expect("nobody panicked")
 }
 
@@ -162,8 +189,12 @@ async fn connect(orders: &Orders) -> LockManager {
 }
 
 async fn build(orders: &Orders) -> Result<LockManager, LockError> {
-    let set = |builder: LockManagerBuilder| builder.ttl(TTL).command_timeout(TTL / 2).owner(owner(orders.number));
-    let locks = set(LockManager::builder().url(&orders.locks)).replica_acks(orders.acks).build().await?;
+    let set = |builder: LockManagerBuilder| builder.ttl(ttl()).command_timeout(ttl() / 2).owner(owner(orders.number));
+    let mut builder = LockManager::builder().url(&orders.locks);
+    if orders.plant == Some(Plant::OtherPrefix) && orders.number % 2 == 1 {
+        builder = builder.prefix("lock:other");
+    }
+    let locks = set(builder).replica_acks(orders.acks).build().await?;
     let planted = orders.plant.map(|plant| Planted { server: orders.locks.clone(), plant });
     let journal = Journal::open(&orders.folder.join("journal"));
     let store = ClientStore { store: locks.store(), journal, client: orders.number.to_string(), planted };

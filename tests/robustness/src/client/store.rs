@@ -15,6 +15,7 @@ use redis::{Cmd, Value, cmd};
 use super::MARK;
 use crate::history::nanos;
 use crate::journal::Journal;
+use crate::scale::scaled;
 use crate::settings::Plant;
 
 /// Passes everything on to another store, except for what the fault changes. Journals grants, saved results and slow releases.
@@ -112,7 +113,7 @@ impl ClientStore {
 
     /// A result that its release couldn't save is saved by a renewal, and the lock stays until then. So that is part of the release.
     fn note_if_slow(&self, lock: &Lock<'_>, began: u64) {
-        if now() - began > nanos(SLOW) {
+        if now() - began > nanos(scaled(SLOW)) {
             self.journal.note(&self.client, &format!("slow {} {began}", lock.token));
         }
     }
@@ -124,9 +125,9 @@ impl ClientStore {
     }
 }
 
-/// Returns the result of a call that a request saves. A mark is saved in the same way, but changes.
+/// Returns the result of a call that a request saves. A mark and a job's status are saved in the same way, but change.
 fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
-    lock.save.filter(|_| !lock.key.ends_with(MARK))
+    lock.save.filter(|_| !lock.key.ends_with(MARK) && !lock.key.ends_with("@status"))
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
