@@ -1,4 +1,4 @@
-//! Runs each test of `suite` on each store, under a name like `postgres::queue::fifo`.
+//! Runs each test of `suite` on each store, under a name like `postgres::queue::fifo_across_modes`.
 //!
 //! To add a store, implement `Fixture`, and add a line to `stores`.
 
@@ -158,7 +158,7 @@ fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Returns a test's name without its store, such as `queue::fifo`.
+/// Returns a test's name without its store, such as `queue::fifo_across_modes`.
 fn name_of(test: &Test) -> &'static str {
     test.path.trim_start_matches("behavior::suite::")
 }

@@ -46,6 +46,10 @@ const FULL: &[Step<'_>] = &[
     ("clippy with default features", "cargo clippy --all-targets -- --deny warnings"),
     ("advisories", "cargo-deny --workspace --all-features check advisories"),
     ("simulated schedules", cargo!("SIM_COUNT=3000"; test "--lib -- sim::schedules::no_promise")),
+    (
+        "fuzz targets",
+        "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path tests/fuzz/Cargo.toml --no-default-features -- --deny warnings",
+    ),
     ("dashboard and alerts", cargo!(test "--test prometheus")),
     (
         "packages",
@@ -68,6 +72,7 @@ const FULL: &[Step<'_>] = &[
     ("faulty store: release", "distlock-robustness --plant release-without-check"),
     ("faulty store: lease", "distlock-robustness --plant short-lease"),
     ("faulty store: renewal", "distlock-robustness --plant renewal-error-ignored"),
+    ("faulty store: prefix", "distlock-robustness --plant other-prefix"),
     ("faulty store: mark", "distlock-robustness --plant mark-not-read"),
     ("faulty store: result", "distlock-robustness --plant save-without-check --minutes 2"),
 ];
@@ -76,6 +81,12 @@ const FULL: &[Step<'_>] = &[
 const FEATURES: &[&str] = &["file", "tower", "postgres", "mysql", "etcd", "zookeeper", "kubernetes"];
 
 const REDIS_TOPOLOGIES: &[&str] = &["single", "sentinel", "cluster", "redlock"];
+
+/// Two run at a time, so each one that needs much of the processor stands beside a light one.
+const TOPOLOGIES: &[&str] =
+    &["single", "etcd", "sentinel", "postgres", "cluster", "mysql", "redlock", "kubernetes", "file", "zookeeper"];
+
+const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
 /// Runs the default members with their default features.
 pub(crate) fn quick() -> Result<(), String> {
@@ -92,13 +103,19 @@ pub(crate) fn report_left_out() {
 pub(crate) fn all() -> Result<(), String> {
     needs::install(&[STORES, &["lints", "promises"]].concat())?;
     let tests = build_stores(true)?;
-    side_by_side(|| test_stores(&tests), || promises::all().and_then(|()| in_background(LINTS)))
+    side_by_side(|| test_stores(&tests), || promises::all().and_then(|()| in_background(LINTS)))?;
+    // Their leases last 800 ms, and a compiler beside them would cause repeats with longer ones.
+    random_faults(TOPOLOGIES, FIXED_SEED)
 }
 
 /// Runs one of the three parts of [`all`].
 pub(crate) fn part(part: &str) -> Result<(), String> {
     match part {
-        "stores" => needs::install(STORES).and_then(|()| test_stores(&build_stores(true)?)),
+        "stores" => {
+            needs::install(STORES)?;
+            test_stores(&build_stores(true)?)?;
+            random_faults(TOPOLOGIES, FIXED_SEED)
+        }
         "lints" => needs::install(&[part]).and_then(|()| in_order(LINTS)),
         "promises" => needs::install(&[part]).and_then(|()| promises::all()),
         _ => Err(format!("unknown part `{part}`; there are stores, lints and promises")),
@@ -119,7 +136,6 @@ fn test_stores(tests: &str) -> Result<(), String> {
     // Clippy takes the build folder later, and a further call of cargo waits for that. So the doc tests come first.
     in_order(&[("documentation tests", cargo!(test "--quiet --doc")), ("tests", tests)])?;
     at_once(&[("quickstart", "examples/quickstart")])?;
-    all_random_faults("--minutes 0.25 --seed 1")?;
     report_missing(STORES);
     Ok(())
 }
@@ -173,7 +189,7 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
         ("behaviour suite", &format!("BEHAVIOR_STORE={store} BEHAVIOR_SAMPLE=true {test} --test behavior")),
         ("tests", &skip_missing(format!("{test} --test it -- {it}"), &[store])),
     ])?;
-    random_faults(topologies, "--minutes 0.25 --seed 1")?;
+    random_faults(topologies, FIXED_SEED)?;
     report_missing(&[store]);
     Ok(())
 }
@@ -195,21 +211,15 @@ fn report_missing(stores: &[&str]) {
     missing(stores).for_each(|[.., servers]| println!("NOT RUN without micromamba: the tests on {servers}"));
 }
 
-/// More topologies at once would starve each other on two cores.
-fn all_random_faults(options: &str) -> Result<(), String> {
-    random_faults(REDIS_TOPOLOGIES, options)?;
-    random_faults(&["postgres", "mysql", "file"], options)?;
-    let mut stores = ["etcd", "zookeeper", "kubernetes"].into_iter().filter(|store| !needs::is_missing(store));
-    stores.try_for_each(|store| random_faults(&[store], options))
-}
-
-/// Runs these topologies at once.
+/// Runs two topologies at a time. More would starve each other on two cores.
 fn random_faults(topologies: &[&str], options: &str) -> Result<(), String> {
     let step = |topology| {
         (format!("random faults: {topology}"), format!("distlock-robustness --topology {topology} {options}"))
     };
-    let steps: Vec<_> = topologies.iter().map(step).collect();
-    at_once(&steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect::<Vec<_>>())
+    let is_installed = |topology: &&&str| **topology != "kubernetes" || !needs::is_missing(topology);
+    let steps: Vec<_> = topologies.iter().filter(is_installed).map(step).collect();
+    let steps: Vec<_> = steps.iter().map(|(name, line)| (name.as_str(), line.as_str())).collect();
+    steps.chunks(2).try_for_each(at_once)
 }
 
 /// Runs the simulation and the random faults with seeds that no run has had.
@@ -219,7 +229,7 @@ pub(crate) fn new_seeds() -> Result<(), String> {
         ("build", cargo!(build "--bin distlock-robustness")),
         ("simulation", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
     ])?;
-    all_random_faults("--minutes 3")
+    random_faults(TOPOLOGIES, "--minutes 3")
 }
 
 pub(crate) fn full() -> Result<(), String> {
