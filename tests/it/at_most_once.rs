@@ -211,7 +211,7 @@ async fn a_shutdown_waits_until_a_mark_is_cleared() {
     };
     tokio::join!(decline(&locks, outage), async {
         sleep(SECOND / 2).await;
-        locks.shutdown(DAY).await
+        locks.shutdown(DAY).await;
     });
     let next = LockManager::builder().store(store).build().await.unwrap();
     assert_eq!(next.doubts("").await.unwrap(), []);

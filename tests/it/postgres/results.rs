@@ -50,7 +50,7 @@ async fn after_a_rollback_the_function_runs_again() {
 async fn a_failure_after_the_save_is_reported_as_a_doubt() {
     let (database, _, mut client) = shop().await;
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
-    let builder = crate::fixture::builder(&database.url()).listener(move |event| {
+    let builder = crate::fixture::builder(database.url()).listener(move |event| {
         if let LockEventKind::InDoubt { outcome, .. } = event.kind {
             sender.send(outcome).unwrap();
         }
