@@ -1,8 +1,7 @@
 //! The other end of a [party](crate::party): its process, and the servers that it alone uses.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
-use std::process::{self, ChildStdin, Command, Stdio};
+use std::process::{self, ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use harness::server::free_port;
 use harness::tied;
 use redis::{Client, Connection};
 
-use crate::contender::{Contender, Program, Script};
+use crate::contender::Contender;
 use crate::cores::{self, Side};
 use crate::database::Database;
 use crate::{Failure, cpu, delay};
@@ -95,7 +94,7 @@ pub(crate) struct Setting {
 
 /// A contender's process, with fresh servers for it alone.
 pub(crate) struct Child {
-    /// The first field, so that they end before their servers: ioredis would complain.
+    /// The first field, so that they end before their servers.
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
     pub(crate) database: Option<Database>,
@@ -158,10 +157,7 @@ struct Process {
 
 impl Process {
     fn start(contender: &Contender, urls: &[String], certificates: Option<&Certificates>) -> Result<Process, Failure> {
-        let mut command = match &contender.program {
-            Program::Here(_) => tied::tied(std::env::current_exe()?),
-            Program::Script(script) => script.command(),
-        };
+        let mut command = tied::tied(std::env::current_exe()?);
         command.args([ROLE, contender.name]).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.envs(certificates.map(|files| ("SSL_CERT_FILE", files.path("ca.pem"))));
         let mut handle = command.spawn()?;
@@ -192,28 +188,5 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         tied::end(&mut self.handle);
-    }
-}
-
-impl Script {
-    fn program(&self) -> Command {
-        let mut command = tied::tied(self.program);
-        if let Some(path) = std::env::var_os(self.path[0]) {
-            command.env(self.path[1], path);
-        }
-        command
-    }
-
-    fn command(&self) -> Command {
-        let mut command = self.program();
-        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(self.file));
-        command
-    }
-
-    /// The versions of what it needs; `None` where that is not installed.
-    pub(crate) fn version(&self) -> Option<String> {
-        let output = self.program().args(self.versions).stderr(Stdio::null()).output().ok()?;
-        let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        (output.status.success() && !version.is_empty()).then_some(version)
     }
 }

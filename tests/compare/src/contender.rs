@@ -19,25 +19,10 @@ use crate::workloads::Workload::{
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
     pub(crate) workloads: &'static [Workload],
-    pub(crate) program: Program,
+    /// What runs in a process of its own, with the URLs of its servers.
+    pub(crate) serve: fn(&[String]),
     /// When to choose this mode of distlock, if the first lines of the page shall say so.
     pub(crate) choose_if: Option<&'static str>,
-}
-
-/// What runs in a process of its own, with the URLs of its servers.
-pub(crate) enum Program {
-    Here(fn(&[String])),
-    Script(Script),
-}
-
-/// A program in another language, which speaks as [`crate::party`] does.
-pub(crate) struct Script {
-    pub(crate) program: &'static str,
-    pub(crate) file: &'static str,
-    /// What prints the versions, or fails where something is missing.
-    pub(crate) versions: [&'static str; 2],
-    /// Where else the packages may be, and the variable that tells the program.
-    pub(crate) path: [&'static str; 2],
 }
 
 /// In each workload, the others are compared with the first one that takes part.
@@ -69,56 +54,19 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("distributed-lock", &[Shared, Held, Redlock, Frozen], |urls| serve(DistributedLock::connect(urls))),
     // Each lock takes a connection while it is held, so 1,000 locks are too many.
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0]))),
-    // It renews nothing by itself.
-    Contender::script(
-        "redis-py",
-        &[Shared, Contended],
-        Script {
-            program: "python3",
-            file: "redis_py.py",
-            versions: [
-                "-c",
-                "import redis, platform; print(redis.__version__, 'on Python', platform.python_version())",
-            ],
-            path: ["COMPARE_PYTHON_PATH", "PYTHONPATH"],
-        },
-    ),
-    Contender::script(
-        "node-redlock",
-        &[Shared, Contended, Held, Redlock, Frozen],
-        Script {
-            program: "node",
-            file: "node_redlock.js",
-            versions: [
-                "-e",
-                "const v = name => JSON.parse(require('fs').readFileSync(require.resolve(name).replace(\
-             new RegExp('(node_modules/' + name + ')/.*'), '$1/package.json'))).version; \
-             console.log(v('redlock'), 'with ioredis', v('ioredis'), 'on Node.js', process.versions.node)",
-            ],
-            path: ["COMPARE_NODE_PATH", "NODE_PATH"],
-        },
-    ),
 ];
 
 impl Contender {
     pub(crate) const fn new(name: &'static str, workloads: &'static [Workload], serve: fn(&[String])) -> Contender {
-        Contender { name, workloads, program: Program::Here(serve), choose_if: None }
-    }
-
-    const fn script(name: &'static str, workloads: &'static [Workload], script: Script) -> Contender {
-        Contender { name, workloads, program: Program::Script(script), choose_if: None }
+        Contender { name, workloads, serve, choose_if: None }
     }
 
     pub(crate) fn all() -> impl Iterator<Item = &'static Contender> {
         BY_HAND.iter().chain(MODES).chain(LIBRARIES)
     }
 
-    /// The contenders that take part. Scripts that can't run here are left out.
+    /// The contenders that take part.
     pub(crate) fn of(workload: Workload) -> impl Iterator<Item = &'static Contender> {
-        Contender::all().filter(move |contender| contender.workloads.contains(&workload) && contender.is_installed())
-    }
-
-    fn is_installed(&self) -> bool {
-        !matches!(&self.program, Program::Script(script) if script.version().is_none())
+        Contender::all().filter(move |contender| contender.workloads.contains(&workload))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::contender::{Contender, LIBRARIES, Program};
+use crate::contender::{Contender, LIBRARIES};
 
 /// The versions that this program was built with.
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
@@ -34,20 +34,12 @@ pub(crate) fn description() -> String {
         format!("- tokio-postgres (also for hand-written code): {}", of_package("tokio-postgres")),
         format!("- distlock: {}", of_package("distlock")),
     ];
-    lines.extend(
-        LIBRARIES.iter().filter_map(|contender| Some(format!("- {}: {}", contender.name, version(contender)?))),
-    );
+    lines.extend(LIBRARIES.iter().map(|contender| format!("- {}: {}", contender.name, version(contender))));
     lines.join("\n")
 }
 
-fn version(contender: &Contender) -> Option<String> {
-    match &contender.program {
-        Program::Script(script) => script.version(),
-        Program::Here(_) if contender.name == "distributed-lock" => {
-            Some(of_package("distributed-lock-redis").to_owned())
-        }
-        Program::Here(_) => Some(of_package(contender.name).to_owned()),
-    }
+fn version(contender: &Contender) -> &'static str {
+    of_package(if contender.name == "distributed-lock" { "distributed-lock-redis" } else { contender.name })
 }
 
 /// The version of a package in the lock file; of several the last.

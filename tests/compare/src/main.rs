@@ -23,7 +23,7 @@ mod machine;
 
 use std::process::ExitCode;
 
-use self::contender::{Contender, Program};
+use self::contender::Contender;
 use self::options::Options;
 use self::report::Section;
 
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [role, name, urls @ ..] = arguments.as_slice()
         && role == child::ROLE
-        && let Some(Contender { program: Program::Here(serve), .. }) = Contender::all().find(|known| known.name == name)
+        && let Some(Contender { serve, .. }) = Contender::all().find(|known| known.name == name)
     {
         serve(urls);
     }

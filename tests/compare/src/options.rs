@@ -12,12 +12,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
                      for recipes.md: recipes, etcdheld; for operations.md: lists, leaders;
                      for records.md: records, hot, growth; for builds.md: builds
-  --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured
-
-Peers in other languages take part where they are installed, or where these variables say:
-
-  pip install --target <folder> redis                                COMPARE_PYTHON_PATH=<folder>
-  npm install --prefix <folder> redlock@5.0.0-beta.2 ioredis         COMPARE_NODE_PATH=<folder>/node_modules";
+  --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Options {

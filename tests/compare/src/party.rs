@@ -1,10 +1,10 @@
 //! A contender in a process of its own, which nothing disturbs that the others do in the background.
 //!
-//! It says `ready`, and then answers each line with one line. Scripts in other languages speak the same:
+//! It says `ready`, and then answers each line with one line:
 //!
 //! | line | answer |
 //! |---|---|
-//! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed so many locks; optionally the p99 of a call in µs |
+//! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed so many locks, and the p99 of a call in µs |
 //! | `turns <tasks> <milliseconds> <key>` | how many microseconds the tasks waited for the key each time; below 0 if time was up before |
 //! | `hold <count>` | how many are held now |
 //! | `cpu` | the seconds of processor time so far |

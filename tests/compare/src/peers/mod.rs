@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// Of every lock; the scripts and the attributes repeat it.
+/// Of every lock; the attributes repeat it.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
 /// A lock that is connected; the clones share the connection.

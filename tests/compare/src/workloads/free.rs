@@ -97,7 +97,7 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
 fn calls(child: &mut Child, tasks: usize) -> Result<Vec<f64>, Failure> {
     let before = child.server_cpu()?;
     let answer = child.ask(&format!("calls {tasks} {}", child.calls))?;
-    let (nanos, p99) = answer.split_once(' ').unwrap_or((&answer, "NaN"));
+    let (nanos, p99) = answer.split_once(' ').ok_or("the answer has no p99")?;
     let calls = (tasks * child.calls) as f64;
     Ok(vec![
         nanos.parse::<f64>()? / 1e3 / calls,
