@@ -13,7 +13,8 @@ use redis::{Client, Connection};
 use crate::contender::Contender;
 use crate::cores::{self, Side};
 use crate::database::Database;
-use crate::{Failure, cpu, delay};
+use crate::forwarder::{self, Effect};
+use crate::{Failure, cpu};
 
 /// The first argument of a process that is a party.
 pub(crate) const ROLE: &str = "--party";
@@ -113,7 +114,9 @@ impl Child {
         let mut urls = Vec::new();
         for server in &servers {
             urls.push(match setting.delay {
-                Some(delay) => delay::before(&server.url, delay)?,
+                Some(delay) => {
+                    format!("redis://{}", forwarder::before(server.url.replace("redis://", ""), Effect::Delay(delay)))
+                }
                 None => server.tls_url.as_ref().unwrap_or(&server.url).clone(),
             });
         }

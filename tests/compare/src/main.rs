@@ -12,7 +12,7 @@ mod child;
 mod database;
 mod cores;
 mod cpu;
-mod delay;
+mod forwarder;
 mod party;
 mod peers;
 mod statistics;

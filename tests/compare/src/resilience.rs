@@ -2,7 +2,6 @@
 
 mod builds;
 mod cleaning;
-mod forwarder;
 mod operations;
 mod outage;
 mod overload;

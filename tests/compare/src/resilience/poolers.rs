@@ -6,8 +6,9 @@ use distlock::{LockError, LockManager};
 use harness::postgres::Pooler;
 use tokio::task::JoinSet;
 
+use super::Scenario;
 use super::service::{connect, postgres, seconds};
-use super::{Scenario, forwarder};
+use crate::forwarder;
 use crate::statistics::{quantile, sorted};
 
 pub(super) const SCENARIO: Scenario = Scenario {

@@ -7,8 +7,9 @@ use distlock::{LockError, distributed_lock};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::Scenario;
 use super::service::{Store, hold, lost, open_loop, pay_any, seconds};
-use super::{Scenario, forwarder};
+use crate::forwarder;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "waiters",
@@ -34,8 +35,9 @@ async fn wait_for(id: u64) -> Result<u64, LockError> {
 async fn run(case: &str) -> String {
     let (count, keys) = if case.ends_with("one key") { (100_000.0, 1) } else { (10_000.0, 10_000) };
     let store = Store::start(case).await;
-    let mark = if let Store::Redis(_) = store { forwarder::REDIS } else { forwarder::POSTGRES };
-    let (other, locks) = (store.connect().await, store.connect_at(&forwarder::before(store.address(), mark)).await);
+    let count_requests = if let Store::Redis(_) = store { forwarder::REDIS } else { forwarder::POSTGRES };
+    let (other, locks) =
+        (store.connect().await, store.connect_at(&forwarder::before(store.address(), count_requests)).await);
     locks.install().unwrap();
     let (wanted, held) = (hold(&other, "wanted", keys, seconds(30)).await, hold(&locks, "held", 20, seconds(5)).await);
 
