@@ -11,7 +11,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
                      held, redlock, frozen, postgres, postgresheld, stores;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
                      for recipes.md: recipes, etcdheld; for operations.md: lists, leaders;
-                     for records.md: records, hot, growth; for builds.md: builds
+                     for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
+                     for builds.md: builds
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 
 #[derive(Debug, PartialEq, Eq)]

@@ -6,8 +6,10 @@ mod operations;
 mod outage;
 mod overload;
 mod poolers;
+mod rate_limit;
 mod recipes;
 mod records;
+mod round_trip;
 mod service;
 mod waiters;
 
@@ -32,7 +34,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
 /// Each page with its file and its introduction.
-const PAGES: [(&str, &str, &[Scenario]); 5] = [
+const PAGES: [(&str, &str, &[Scenario]); 6] = [
     (
         "resilience.md",
         RESILIENCE,
@@ -41,6 +43,7 @@ const PAGES: [(&str, &str, &[Scenario]); 5] = [
     ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::HELD]),
     ("operations.md", operations::ABOUT, &[operations::LISTS, operations::LEADERS]),
     ("records.md", "# Files and MySQL", &[records::FREE, records::HOT, records::GROWTH]),
+    ("options.md", "# Options on a local Redis", &[round_trip::SCENARIO, rate_limit::SCENARIO]),
     ("builds.md", "# The cost of a build", &[builds::SCENARIO]),
 ];
 
