@@ -58,3 +58,5 @@ pub use manager::{Config, DetachableRequest, LockList, LockManager, LockManagerB
 pub use options::{Mode, OnLost, Release};
 pub use store::{Finding, Holder, LockMode, LockStatus, SavedResult, Severity, Waiter};
 pub use stores::{Credentials, MemoryStore, ServerCheck, StoreConfig};
+#[cfg(fuzzing)]
+pub use {call::at_most_once::fuzz as fuzz_calls, stores::fuzz as fuzz_stores};

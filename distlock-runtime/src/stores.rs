@@ -23,6 +23,8 @@ pub(crate) mod wait;
 mod net;
 mod downloads;
 mod notes;
+#[cfg(fuzzing)]
+pub mod fuzz;
 
 pub(crate) use self::config::PREFIX;
 pub use self::config::{ServerCheck, StoreConfig};

@@ -24,6 +24,8 @@ mod attempt;
 mod operator;
 mod slot;
 mod format;
+#[cfg(fuzzing)]
+pub mod fuzz;
 
 pub(crate) use self::attempt::Attempt;
 pub use self::gate::Gate;

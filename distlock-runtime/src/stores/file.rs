@@ -4,6 +4,8 @@ mod folder;
 mod tree;
 mod envelope;
 mod diagnose;
+#[cfg(fuzzing)]
+pub(super) mod fuzz;
 
 use std::fmt;
 use std::fs::File;

@@ -7,3 +7,5 @@ pub(super) mod format;
 pub(super) mod backend;
 mod step;
 pub(super) mod store;
+#[cfg(fuzzing)]
+pub(super) mod fuzz;
