@@ -20,8 +20,8 @@ impl End {
         while self.values > 0 {
             let rest = bytes.get(self.length..)?;
             let end = rest.iter().position(|byte| *byte == b'\n')?;
-            let (kind, line) = rest.get(..end)?.split_first()?;
-            self.length += line.len() + 2;
+            let (kind, line) = rest.get(..=end)?.split_first()?;
+            self.length += line.len() + 1;
             self.values -= 1;
             // A value that is nil has a length of -1.
             let count = || number::<usize>(line).unwrap_or(0);
@@ -44,8 +44,10 @@ impl End {
 pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
     let frequent = match reply {
         // The answer to a batch.
-        [b'*', b'0'..=b'9', ..] => {
-            reply.split_inclusive(|byte| *byte == b'\n').skip(1).map(scalar).collect::<Option<_>>().map(Value::Array)
+        [b'*', lines @ ..] => {
+            let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
+            let count = lines.next().and_then(number::<usize>);
+            count.and_then(|_| lines.map(scalar).collect()).map(Value::Array)
         }
         line => scalar(line),
     };
@@ -63,7 +65,7 @@ fn scalar(line: &[u8]) -> Option<Value> {
 }
 
 fn number<T: FromStr>(line: &[u8]) -> Option<T> {
-    std::str::from_utf8(line).ok()?.trim_end().parse().ok()
+    std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?.parse().ok()
 }
 
 #[cfg(test)]
@@ -117,6 +119,15 @@ mod tests {
                 assert_eq!(end.find(&reply.as_bytes()[..length]), None, "{length} bytes of {reply:?}");
             }
             assert_eq!(end.find(reply.as_bytes()), Some(reply.len()), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_line_is_an_error() {
+        for line in [&b"\n"[..], b"*4\xf0\n", b"*1x\r\n", b":2\n"] {
+            let mut end = End::NEW;
+            assert_eq!(end.find(line), Some(line.len()), "{line:?}");
+            assert!(parse(line).is_err(), "{line:?}");
         }
     }
 
