@@ -124,6 +124,13 @@ mod tests {
     }
 
     #[test]
+    fn a_password_after_a_wrong_separator_is_not_shown() {
+        for url in ["mysql://h/d?ssl-ca=ca.pem?password=zq", "mysql://h/d?charset=a?password=a&zq=1"] {
+            assert!(!summary(url).contains("zq"), "{url}: {}", summary(url));
+        }
+    }
+
+    #[test]
     fn no_part_of_a_password_is_shown() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..2_000 {

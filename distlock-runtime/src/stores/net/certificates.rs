@@ -64,7 +64,7 @@ impl Pem {
         let text = path.to_string_lossy();
         // The shortest key has 64 characters of base64, which has no dot.
         let may_be_key = text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
-        if !path.exists() && (may_be_key || text.contains('@')) {
+        if !path.exists() && (may_be_key || text.contains(['@', '='])) {
             String::new()
         } else {
             format!(" `{}`", OneLine(&text))

@@ -50,7 +50,7 @@ impl<'a> Url<'a> {
             let is_plain = text.contains('=') && name.chars().all(|c| c.is_ascii_alphabetic() || "_-".contains(c));
             let parameter = Parameter { name, value, may_be_secret: may_be_secret || !is_plain };
             // A password's `&` looks like the start of a parameter.
-            may_be_secret |= name.contains("pass");
+            may_be_secret |= text.contains("pass");
             parameter
         })
     }
