@@ -1,8 +1,7 @@
 //! The other end of a [party](crate::party): its process, and the servers that it alone uses.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
-use std::process::{self, ChildStdin, Command, Stdio};
+use std::process::{self, ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -11,10 +10,11 @@ use harness::server::free_port;
 use harness::tied;
 use redis::{Client, Connection};
 
-use crate::contender::{Contender, Program, Script};
+use crate::contender::Contender;
 use crate::cores::{self, Side};
 use crate::database::Database;
-use crate::{Failure, cpu, delay};
+use crate::forwarder::{self, Effect};
+use crate::{Failure, cpu};
 
 /// The first argument of a process that is a party.
 pub(crate) const ROLE: &str = "--party";
@@ -95,7 +95,7 @@ pub(crate) struct Setting {
 
 /// A contender's process, with fresh servers for it alone.
 pub(crate) struct Child {
-    /// The first field, so that they end before their servers: ioredis would complain.
+    /// The first field, so that they end before their servers.
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
     pub(crate) database: Option<Database>,
@@ -114,7 +114,9 @@ impl Child {
         let mut urls = Vec::new();
         for server in &servers {
             urls.push(match setting.delay {
-                Some(delay) => delay::before(&server.url, delay)?,
+                Some(delay) => {
+                    format!("redis://{}", forwarder::before(server.url.replace("redis://", ""), Effect::Delay(delay)))
+                }
                 None => server.tls_url.as_ref().unwrap_or(&server.url).clone(),
             });
         }
@@ -158,10 +160,7 @@ struct Process {
 
 impl Process {
     fn start(contender: &Contender, urls: &[String], certificates: Option<&Certificates>) -> Result<Process, Failure> {
-        let mut command = match &contender.program {
-            Program::Here(_) => tied::tied(std::env::current_exe()?),
-            Program::Script(script) => script.command(),
-        };
+        let mut command = tied::tied(std::env::current_exe()?);
         command.args([ROLE, contender.name]).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.envs(certificates.map(|files| ("SSL_CERT_FILE", files.path("ca.pem"))));
         let mut handle = command.spawn()?;
@@ -192,28 +191,5 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         tied::end(&mut self.handle);
-    }
-}
-
-impl Script {
-    fn program(&self) -> Command {
-        let mut command = tied::tied(self.program);
-        if let Some(path) = std::env::var_os(self.path[0]) {
-            command.env(self.path[1], path);
-        }
-        command
-    }
-
-    fn command(&self) -> Command {
-        let mut command = self.program();
-        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(self.file));
-        command
-    }
-
-    /// The versions of what it needs; `None` where that is not installed.
-    pub(crate) fn version(&self) -> Option<String> {
-        let output = self.program().args(self.versions).stderr(Stdio::null()).output().ok()?;
-        let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        (output.status.success() && !version.is_empty()).then_some(version)
     }
 }
