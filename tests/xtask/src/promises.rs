@@ -41,7 +41,14 @@ fn semver() -> Result<(), String> {
     // With today's times, cargo doesn't take the other version's output for this one's.
     succeed(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&released))?;
     describe(Path::new(ROOT), &folder.join("new"))?;
-    describe(&released, &folder.join("old"))?;
+    let described = describe(&released, &folder.join("old"));
+    // Otherwise the next run would take the released crates for ours, whose files are older.
+    old_cargo(
+        OLDEST_RUST,
+        Path::new(ROOT),
+        "clean -p distlock -p distlock-runtime -p distlock-macros -p distlock-duration",
+    )?;
+    described?;
     for name in ["distlock.json", "distlock_runtime.json"] {
         let mut compare = Command::new("cargo-semver-checks");
         compare.args(["semver-checks", "--release-type", "minor"]);
