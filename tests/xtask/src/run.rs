@@ -119,6 +119,8 @@ fn cargo_program() -> PathBuf {
 /// Cargo's variables describe xtask itself. Build scripts watch them, so they would rebuild what a plain `cargo test` has built.
 fn without_own_variables(program: PathBuf) -> Command {
     let mut command = Command::new(program);
+    // A first build is quicker and far smaller without incremental compilation.
+    command.env("CARGO_INCREMENTAL", std::env::var_os("CARGO_INCREMENTAL").unwrap_or_else(|| "0".into()));
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
