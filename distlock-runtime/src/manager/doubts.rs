@@ -81,9 +81,12 @@ impl LockManager {
         let forget = async {
             // The mark goes first. Without its result, it would be a doubt.
             let lease = Lease::current().unwrap_or_else(Lease::none);
-            self.engine.clone().clear_mark(&lease).await.map_err(failed)?;
-            lease.ensure_held()?;
-            self.engine.forget(key).await.map(|_| true)
+            // A deletion that arrives late would hit the next call's result, so a doubt gets none.
+            if self.engine.clone().clear_mark(&lease).await.map_err(failed)? {
+                lease.ensure_held()?;
+                self.engine.forget(key).await?;
+            }
+            Ok(true)
         };
         self.lock(key.clone()).run(forget).await
     }

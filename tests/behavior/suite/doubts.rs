@@ -79,6 +79,9 @@ async fn forget_spares_a_live_call(cx: &Context) {
 /// Otherwise a late deletion could hit the result of the next call.
 async fn forget_deletes_under_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
+    leave_in_doubt(cx.locks.lock("k")).await;
+    assert!(locks.forget("k").await.unwrap());
+    assert!(!spy.requests().contains(&"forget"), "a doubt has no result to delete");
     charge(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
     let forgetting = tokio::spawn(async move { locks.forget("k").await });

@@ -71,7 +71,7 @@ impl Attempt {
                 return Ok(None);
             }
             if let Some(earlier) = self.slot.read().await? {
-                return Ok(Some(self.note_earlier(earlier, before)));
+                return Ok(Some(self.note_earlier(earlier)));
             }
         }
         // A mark with a longer time than its text says only seems younger, which is safe.
@@ -79,7 +79,8 @@ impl Attempt {
         let mut earlier = None;
         let replace = |stored: Option<&str>| {
             if let (None, Some(found)) = (stored, found) {
-                // An eviction or a restart of the store doesn't end a doubt that this call has seen.
+                // The lost mark may have been newer than the one that this call has seen, so `settle` begins again.
+                self.slot.engine.seen_marks.lock().remove(&found.text);
                 self.report("left", "the store has lost the key's mark, so it is written again");
                 return Some(earlier.insert(found).text.clone());
             }
@@ -88,11 +89,11 @@ impl Attempt {
             earlier.is_none().then(|| self.mark.text(true))
         };
         self.slot.swap(self.slot.timeout(), keep, replace).await?;
-        Ok(earlier.map(|earlier| self.note_earlier(earlier, before)))
+        Ok(earlier.map(|earlier| self.note_earlier(earlier)))
     }
 
-    fn note_earlier(&self, earlier: StoredMark, phase: Phase) -> StoredMark {
-        self.enter(phase);
+    fn note_earlier(&self, earlier: StoredMark) -> StoredMark {
+        self.enter(Phase::Unmarked);
         self.found.lock().insert(earlier).clone()
     }
 

@@ -81,14 +81,15 @@ impl Engine {
         }
     }
 
-    /// Clears the mark of the key that `lease` holds. Returns whether there was one.
+    /// Clears the mark of the key that `lease` holds. Returns whether the key has a result.
     pub(crate) async fn clear_mark(self: Arc<Self>, lease: &Lease) -> Result<bool, StoreError> {
         let slot = Slot::of(self, lease.request());
         // If this process was paused, the mark may be that of a new holder.
         let clear = |stored: Option<&str>| {
             (stored.is_some_and(|text| text != CLEARED) && lease.is_held()).then(|| CLEARED.to_owned())
         };
-        slot.swap(slot.timeout(), Duration::ZERO, clear).await
+        slot.swap(slot.timeout(), Duration::ZERO, clear).await?;
+        Ok(slot.engine.store.result(about(lease.key(), slot.timeout())).await?.is_some())
     }
 
     /// Saves `result` for the key that `lease` holds, as its attempt would have. Returns `false` if there is no doubt to resolve.
