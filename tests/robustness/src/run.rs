@@ -131,6 +131,7 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     timeouts.extend(not_free(&world).await);
     timeouts.extend(unfinished(&world, folder.path()).await);
     let stalls = probe.finish();
+    let end_of_waits = now();
     journal_effects(folder.path()).expect("the effects can be read");
     let left = world.leftovers(FORGET + ttl() + scaled(SLACK)).await;
     leftovers.extend((!left.is_empty()).then(|| format!("left on the servers: {}", left.join(", "))));
@@ -138,7 +139,10 @@ async fn one(settings: &Settings, topology: Topology, seed: u64, time: Duration)
     let (journal, holders) = (read("journal"), read("holders"));
     let checked = check(&journal, &holders);
     let explain_violations = checked.violations.is_empty() || passes_with_stalls(&journal, &holders, &stalls);
-    let explain_timeouts = timeouts.is_empty() || stalls.iter().any(|stall| stall.to > end_of_faults);
+    // These limits are many seconds long, so only a machine that stalls for a tenth of that time explains a miss.
+    let stalled_in_the_end: u64 =
+        stalls.iter().map(|stall| stall.to.saturating_sub(stall.from.max(end_of_faults))).sum();
+    let explain_timeouts = timeouts.is_empty() || stalled_in_the_end > (end_of_waits - end_of_faults) / 10;
     let report = Report {
         topology,
         seed,

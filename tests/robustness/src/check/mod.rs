@@ -154,7 +154,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
 }
 
 /// Whether a run has no violation if the stalls of the machine count as faults. A fault only lifts time limits, such as those for a
-/// release or for noticing a loss. It never excuses two holders of a lock that the store has kept.
+/// release, for saving an outcome or for noticing a loss. It never excuses two holders of a lock that the store has kept.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &[Broken]) -> bool {
     let lines: Vec<_> = stalls.iter().map(|stall| format!("{} - {}\n", stall.to, stall.line())).collect();
     check(&(lines.concat() + journal), holders).violations.is_empty()
