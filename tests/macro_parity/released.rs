@@ -1,7 +1,8 @@
 //! Programs that were written for a released commit still compile. They come from the repository's history.
 //!
-//! `cargo-semver-checks` sees neither the arguments of the attributes nor the names that `distlock` re-exports.
+//! `cargo-semver-checks` sees neither the arguments of the attributes, nor the names that `distlock` re-exports, nor the features.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -26,11 +27,21 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     let archive = folder.join("released.tar");
     succeed(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()));
     succeed(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder));
+    for manifest in ["Cargo.toml", "distlock-runtime/Cargo.toml", "distlock-macros/Cargo.toml"] {
+        let removed = &features(&folder.join(manifest)) - &features(&root().join(manifest));
+        assert!(removed.is_empty(), "{manifest} has lost {removed:?}");
+    }
     fs::write(folder.join("examples/names.rs"), imports_of_reexports(&folder.join("src/lib.rs"))).unwrap();
     let mut files = [programs(folder, "examples"), programs(folder, shapes)].concat();
     files.retain(|file| !REFUSED_SINCE.iter().any(|refused| file == Path::new(refused)));
     let errors = check_each(&files, |file| vec![LENIENT.program(folder, file).rendered()]).concat();
     assert!(errors.is_empty(), "{errors}");
+}
+
+fn features(manifest: &Path) -> BTreeSet<String> {
+    let text = fs::read_to_string(manifest).unwrap();
+    let table = text.lines().skip_while(|line| *line != "[features]").skip(1).take_while(|line| !line.starts_with('['));
+    table.filter_map(|line| Some(line.split_once(" = [")?.0.to_owned())).collect()
 }
 
 /// Returns a program that imports from `distlock` each name that an old `lib.rs` has re-exported.

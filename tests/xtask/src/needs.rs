@@ -70,6 +70,9 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
         wanted.retain(|(_, users, source)| {
             !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
         });
+        if wanted.iter().any(|(.., source)| matches!(source, Conda(..))) {
+            return Err("the lint tools and the older compilers come from conda-forge; install micromamba".to_owned());
+        }
     }
     if wanted.is_empty() {
         return Ok(());
@@ -92,7 +95,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             // An optimized build would take longer than all runs of the program.
             Cargo(version) => {
                 let install = ["install", "--locked", "--debug", "--config=profile.dev.package.'*'.opt-level=0"];
-                succeed(cargo().args(install).args(["--version", version, package]))?;
+                succeed(cargo().args(install).args(["--version", version, package, "--root"]).arg(cache(version)))?;
             }
         }
     }
@@ -112,10 +115,7 @@ fn is_there((package, _, source): &Need) -> bool {
     match source {
         Debian(is_there) => is_there(),
         Conda(version, program) => prefix(package, version).join("bin").join(program).exists(),
-        Cargo(version) => {
-            let output = Command::new(package).arg("--version").output();
-            output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains(version))
-        }
+        Cargo(_) => program(package).exists(),
     }
 }
 
@@ -123,7 +123,7 @@ fn list(needs: &[&Need]) -> String {
     let line = |(package, _, source): &&Need| match source {
         Debian(_) => format!("  {package}, with apt-get as root"),
         Conda(version, _) => format!("  {package} {version}, with micromamba from conda-forge into target/tools"),
-        Cargo(version) => format!("  {package} {version}, with cargo install"),
+        Cargo(version) => format!("  {package} {version}, with cargo install into ~/.cache/distlock"),
     };
     needs.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -136,10 +136,11 @@ fn ask() -> Result<(), String> {
     }
 }
 
-/// Returns the path of a program from conda-forge. Any other name is left to the PATH.
+/// Returns the path of a program from conda-forge or cargo. Any other name is left to the PATH.
 pub(crate) fn program(name: &str) -> PathBuf {
     let path = |(package, _, source): &Need| match source {
         Conda(version, program) if *program == name => Some(prefix(package, version).join("bin").join(name)),
+        Cargo(version) if *package == name => Some(cache(version).join("bin").join(name)),
         _ => None,
     };
     NEEDS.iter().find_map(path).unwrap_or_else(|| name.into())
@@ -149,6 +150,11 @@ pub(crate) fn program(name: &str) -> PathBuf {
 pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
     let package = packages.split(' ').next().unwrap_or(packages);
     Path::new(TARGET).join(format!("tools/{package}-{version}"))
+}
+
+/// Returns the folder of a program that cargo builds. That takes minutes, so all clones share it.
+fn cache(version: &str) -> PathBuf {
+    std::env::home_dir().unwrap_or_else(|| TARGET.into()).join(".cache/distlock").join(version)
 }
 
 fn exists(path: &str) -> bool {

@@ -1,10 +1,11 @@
 //! Mutation testing: plants one fault at a time in a copy of the repository, and requires a named test to fail.
 
 use std::path::Path;
+use std::process::Command;
 use std::{fs, io};
 
 use crate::needs::{self, STORES};
-use crate::run::{ROOT, TARGET, captured, command};
+use crate::run::{ROOT, TARGET, captured, command, succeed};
 
 /// Blocks of four lines: a file, its text, the faulty text, and the arguments of `cargo test` that select the test.
 const FAULTS: &str = include_str!("faults.txt");
@@ -14,6 +15,12 @@ pub(crate) fn all(filter: &str) -> Result<(), String> {
     needs::install(STORES)?;
     let copy = Path::new(TARGET).join("planted");
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
+    // The harness finds the servers from conda-forge below the copy's own folder.
+    let tools = copy.join("target/tools");
+    if tools.symlink_metadata().is_err() {
+        fs::create_dir_all(copy.join("target")).map_err(|why| format!("{}: {why}", copy.display()))?;
+        succeed(Command::new("ln").arg("-s").arg(Path::new(TARGET).join("tools")).arg(tools))?;
+    }
     let mut faults = faults()?;
     faults.retain(|lines| lines.iter().any(|line| line.contains(filter)));
     if faults.is_empty() {

@@ -25,6 +25,8 @@ const WITHOUT_C: &[&str] = &[
 
 pub(crate) fn all() -> Result<(), String> {
     let root = Path::new(ROOT);
+    // An earlier run has built the released crates in this folder. Cargo would take them for ours, whose files are older.
+    old_cargo(OLDEST_RUST, root, "clean -p distlock -p distlock-runtime -p distlock-macros -p distlock-duration")?;
     timed("the oldest Rust", || old_cargo(OLDEST_RUST, root, CHECK))?;
     timed("Windows", || old_cargo(OLDEST_RUST, root, &format!("{CHECK} --target {WINDOWS}")))?;
     timed("macOS", || old_cargo(MACOS_RUST, root, &format!("{CHECK} --target {MACOS}")))?;
@@ -41,16 +43,9 @@ fn semver() -> Result<(), String> {
     // With today's times, cargo doesn't take the other version's output for this one's.
     succeed(Command::new("tar").args(["--touch", "-xf"]).arg(&archive).current_dir(&released))?;
     describe(Path::new(ROOT), &folder.join("new"))?;
-    let described = describe(&released, &folder.join("old"));
-    // Otherwise the next run would take the released crates for ours, whose files are older.
-    old_cargo(
-        OLDEST_RUST,
-        Path::new(ROOT),
-        "clean -p distlock -p distlock-runtime -p distlock-macros -p distlock-duration",
-    )?;
-    described?;
+    describe(&released, &folder.join("old"))?;
     for name in ["distlock.json", "distlock_runtime.json"] {
-        let mut compare = Command::new("cargo-semver-checks");
+        let mut compare = Command::new(needs::program("cargo-semver-checks"));
         compare.args(["semver-checks", "--release-type", "minor"]);
         compare.arg("--baseline-rustdoc").arg(folder.join("old").join(name));
         quietly(compare.arg("--current-rustdoc").arg(folder.join("new").join(name)))?;

@@ -20,6 +20,12 @@ const QUICK: &str = "cargo test --quiet --no-fail-fast --tests --test macro_pari
                      --skip messages::every_mistake --skip errors::errors_are_at --skip suggestions::no_template \
                      --skip lints::the_lints_are --skip released::old_programs";
 
+/// These tests have further cases with all features, so both tiers run them.
+const DEPEND_ON_FEATURES: &[&str] = &[
+    "stores::redis::urls::tests::urls_are_read_as_people_paste_them",
+    "stores::registry::tests::a_store_whose_feature_is_off_names_it",
+];
+
 const LEFT_OUT: &str = "\
 This was the quick tier. It left out:
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
@@ -104,7 +110,7 @@ pub(crate) fn all() -> Result<(), String> {
     needs::install(&[STORES, &["lints", "promises"]].concat())?;
     let tests = build_stores(true)?;
     side_by_side(|| test_stores(&tests), || promises::all().and_then(|()| in_background(LINTS)))?;
-    // Their leases last 800 ms, and a compiler beside them would cause repeats with longer ones.
+    // The random faults have leases of 800 ms, and a compiler beside them would cause repeats.
     random_faults(TOPOLOGIES, FIXED_SEED)
 }
 
@@ -124,7 +130,8 @@ pub(crate) fn part(part: &str) -> Result<(), String> {
 
 /// Builds the workspace with all features. Returns the command for the tests that the quick tier doesn't have.
 fn build_stores(is_sample: bool) -> Result<String, String> {
-    let quick = list(QUICK)?;
+    let mut quick = list(QUICK)?;
+    quick.retain(|name, _| !DEPEND_ON_FEATURES.contains(&name.as_str()));
     in_order(&[("build", cargo!(build "--bins --examples --tests --test macro_parity"))])?;
     let run = cargo!(test "--quiet --no-fail-fast --tests --test macro_parity --");
     let run = format!("BEHAVIOR_SAMPLE={is_sample} {run}");
@@ -229,6 +236,7 @@ pub(crate) fn new_seeds() -> Result<(), String> {
         ("build", cargo!(build "--bin distlock-robustness")),
         ("simulation", cargo!("SIM_SECONDS=60"; test "--lib -- sim::schedules::no_promise --nocapture")),
     ])?;
+    report_missing(&["kubernetes"]);
     random_faults(TOPOLOGIES, "--minutes 3")
 }
 
