@@ -135,8 +135,10 @@ fn build_stores(is_sample: bool) -> Result<String, String> {
     in_order(&[("build", cargo!(build "--bins --examples --tests --test macro_parity"))])?;
     let run = cargo!(test "--quiet --no-fail-fast --tests --test macro_parity --");
     let run = format!("BEHAVIOR_SAMPLE={is_sample} {run}");
-    let tests = remaining(list(&skip_missing(run.clone(), STORES))?, &quick);
-    Ok(format!("{run} --exact {}", tests.join(" ")))
+    let wanted = remaining(list(&skip_missing(run.clone(), STORES))?, &quick);
+    // The behaviour suite takes only one filter, but any number of tests to skip.
+    let skipped = list(&run)?.into_iter().filter(|(name, count)| *count > 0 && !wanted.contains(name));
+    Ok(skipped.fold(format!("{run} --exact"), |line, (name, _)| format!("{line} --skip {name}")))
 }
 
 fn test_stores(tests: &str) -> Result<(), String> {
