@@ -15,8 +15,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The provider lists each charge within this time.
-const SETTLE: Duration = Duration::from_secs(2);
+/// The provider lists each charge within this time. It is above the ttl, or else the wait for a crashed call's lock would cover it.
+const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
 
