@@ -2,13 +2,17 @@
 //! its clock is set forward.
 
 use async_trait::async_trait;
+use harness::eventually::eventually;
 use harness::holders::now;
-use harness::postgres::Postgres;
+use harness::postgres::{Postgres, query_at};
 use tokio::time::sleep;
 use tokio_postgres::{NoTls, Row};
 
 use super::Backend;
+use crate::client::ttl;
+use crate::history::nanos;
 use crate::inject::step;
+use crate::loss::{Broken, POSTGRES};
 use crate::plan::{Fault, FaultKind};
 use crate::rights::USER;
 use crate::scale::scaled;
@@ -63,20 +67,20 @@ impl Backend for Postgres {
             }
             FaultKind::Disconnect => {
                 let others = "backend_type = 'client backend' AND pid <> pg_backend_pid()";
-                self.run(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")).await;
+                run(self, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")).await;
             }
             FaultKind::LockTable => {
                 let (table, seconds) = (TABLES[fault.victim % TABLES.len()], fault.lasts.as_secs_f64());
-                self.run(&format!("BEGIN; LOCK TABLE {table}; SELECT pg_sleep({seconds}); COMMIT")).await;
+                run(self, &format!("BEGIN; LOCK TABLE {table}; SELECT pg_sleep({seconds}); COMMIT")).await;
             }
             FaultKind::Vacuum => {
-                self.run("CHECKPOINT").await;
-                self.run(&format!("VACUUM FULL {}", TABLES.join(", "))).await;
+                run(self, "CHECKPOINT").await;
+                run(self, &format!("VACUUM FULL {}", TABLES.join(", "))).await;
             }
             FaultKind::Forbid(right) => {
-                self.run(&format!("REVOKE {right} FROM {USER}")).await;
+                run(self, &format!("REVOKE {right} FROM {USER}")).await;
                 sleep(fault.lasts).await;
-                self.run(&format!("GRANT {right} TO {USER}")).await;
+                run(self, &format!("GRANT {right} TO {USER}")).await;
             }
             FaultKind::StepServer(seconds) => {
                 step(world, self.clock().expect("it has its own"), Vec::new(), fault, seconds).await;
@@ -86,7 +90,17 @@ impl Backend for Postgres {
     }
 
     async fn watch(&self, world: &World) {
+        let crashes = || self.log().matches("was terminated by signal").count();
+        let before = crashes();
         let _ = look_into_postgres(world, &self.url()).await;
+        // libfaketime allocates memory to read the clock, which PostgreSQL also does in its signal handlers. That can corrupt the
+        // heap of a server process. PostgreSQL then restarts, which is a fault like the planned ones.
+        if crashes() > before {
+            let from = now() - nanos(ttl());
+            eventually("PostgreSQL to recover", async || self.answers().await).await;
+            world.note(&Broken { who: POSTGRES.to_owned(), from, to: now() }.line());
+            println!("NOTE postgres: a server process crashed by itself, and the restart counts as a fault");
+        }
     }
 
     async fn entries(&self) -> Vec<String> {
@@ -96,6 +110,11 @@ impl Backend for Postgres {
     fn logs(&self) -> Vec<String> {
         vec![self.log()]
     }
+}
+
+/// Runs statements that may be repeated. They are, if the server is restarting after a crash.
+async fn run(server: &Postgres, sql: &str) {
+    eventually(sql, async || query_at(&server.url(), sql).await.is_ok()).await;
 }
 
 async fn look_into_postgres(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
