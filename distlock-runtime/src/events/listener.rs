@@ -129,7 +129,7 @@ pub enum LockEventKind {
     /// A call with `at_most_once` has left its key in doubt, or has found it so.
     #[non_exhaustive]
     InDoubt {
-        /// What the call did: `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, `failed` in `recover`, or
+        /// The outcome: the call `left` the doubt, was `refused`, found it still `settling`, `recovered` a result, `failed` in `recover`, or
         /// `reran` its function.
         outcome: &'static str,
     },

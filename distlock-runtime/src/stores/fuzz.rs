@@ -11,7 +11,7 @@ use crate::LockError;
 ///
 /// # Errors
 ///
-/// What is wrong with the URL.
+/// Fails if the URL is invalid.
 pub fn open(url: &str) -> Result<String, LockError> {
     Source::Url(url.to_owned()).open(StoreConfig::default()).map(|store| format!("{store:?}"))
 }

@@ -19,7 +19,7 @@ use crate::workloads::Workload::{
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
     pub(crate) workloads: &'static [Workload],
-    /// What runs in a process of its own, with the URLs of its servers.
+    /// The entry point of the contender's process. It gets the URLs of the servers.
     pub(crate) serve: fn(&[String]),
     /// When to choose this mode of distlock, if the first lines of the page shall say so.
     pub(crate) choose_if: Option<&'static str>,

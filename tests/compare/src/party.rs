@@ -1,6 +1,6 @@
 //! A contender in a process of its own, which nothing disturbs that the others do in the background.
 //!
-//! It says `ready`, and then answers each line with one line:
+//! The process prints `ready`, and then answers each line with one line:
 //!
 //! | line | answer |
 //! |---|---|

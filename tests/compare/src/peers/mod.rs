@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// Of every lock; the attributes repeat it.
+/// The ttl of every lock. The attributes repeat this value.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
 /// A lock that is connected; the clones share the connection.

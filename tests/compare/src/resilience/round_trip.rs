@@ -1,4 +1,4 @@
-//! What the round-trip check adds to the first call of an idempotent function, on a local Redis.
+//! Measures the time that the round-trip check adds to the first call of an idempotent function, on a local Redis.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What the stores keep as text: records, the envelopes of files, result records and marks.
+//! Fuzzes the stored texts: records, the envelopes of files, result records and marks.
 
 #![no_main]
 

@@ -71,7 +71,8 @@ pub(crate) enum Call {
 
 /// What a body that takes its time is called by.
 const PATIENT: [Call; 2] = [Call::Tried, Call::Waited];
-/// Those that need two locks come to them less often, and are called more often. So is `Blocking`, which no run may lack.
+/// The kinds of exclusive calls. Those with two locks succeed less often, so they are listed more often. So is `Blocking`, which
+/// every run needs.
 pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Tried,
     Call::Waited,
