@@ -23,7 +23,7 @@ use crate::stores::redis::transport::pool::Pool;
 /// How many replicas must confirm a lock, and the connections over which they are asked.
 pub(crate) struct Replicas {
     pub(crate) count: u32,
-    pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
 }
 
 /// The script that replicas confirm, for each lock.
@@ -37,10 +37,6 @@ pub(crate) struct Ready {
 }
 
 impl Replicas {
-    pub(crate) fn new(count: u32, pool: Pool) -> Replicas {
-        Replicas { count, pool: Arc::new(pool) }
-    }
-
     /// Opens the connection over which replicas will be asked.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Ready, StoreError> {
         let connection = self.pool.get(timeout).await?;

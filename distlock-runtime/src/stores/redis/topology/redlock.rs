@@ -129,7 +129,7 @@ impl Redlock {
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
     async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         requests.iter().for_each(|request| request.attempt.close());
-        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.server.is_ready());
+        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.server.pool.is_ready());
         let ask = |place, node, _| ask::release(place, node, requests.clone(), 0);
         let mut round = Round::with_all(&self.nodes, |place| may_stand(requests, place) && is_ready(place), ask);
         round.send().await;

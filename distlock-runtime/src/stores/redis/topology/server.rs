@@ -32,7 +32,7 @@ use crate::stores::wait::wakeups::Wakeups;
 
 /// One server.
 pub(crate) struct Server {
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
     connect_timeout: Duration,
     checks: Arc<Checks>,
     is_checked: AtomicBool,
@@ -53,9 +53,9 @@ impl Server {
     pub(crate) fn new(target: Target, setup: &Setup) -> Server {
         let connector = Connector::new(target, setup);
         let replicas = (setup.replica_acks > 0)
-            .then(|| Arc::new(Replicas::new(setup.replica_acks, Pool::new(connector.without_checks()))));
+            .then(|| Arc::new(Replicas { count: setup.replica_acks, pool: Pool::new(connector.without_checks()) }));
         Server {
-            pool: Arc::new(Pool::new(connector)),
+            pool: Pool::new(connector),
             connect_timeout: setup.dialer.timeout,
             checks: setup.checks.clone(),
             is_checked: AtomicBool::new(false),
@@ -79,22 +79,7 @@ impl Server {
     }
 
     pub(crate) fn address(&self) -> &str {
-        &self.pool.endpoint().address
-    }
-
-    /// Whether the running runtime has a connection.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.pool.is_ready()
-    }
-
-    /// Why the running runtime has no connection, if the last attempt failed.
-    pub(crate) fn why_unconnected(&self) -> Option<StoreError> {
-        self.pool.why_none()
-    }
-
-    /// Begins to connect the running runtime, and doesn't wait for it.
-    pub(crate) fn begin_to_connect(&self) {
-        self.pool.begin();
+        &self.pool.connector.endpoint.address
     }
 
     pub(crate) async fn connect_within(&self, timeout: Duration) -> Result<(), StoreError> {
@@ -379,6 +364,6 @@ impl Servers for Server {
 
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         self.try_to_publish().await;
-        self.pool.connector().subscribe(wakeups).await
+        self.pool.connector.subscribe(wakeups).await
     }
 }

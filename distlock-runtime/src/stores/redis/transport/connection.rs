@@ -14,6 +14,7 @@ use crate::clock::Time;
 use crate::key::encode_hash_tag;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 use crate::stores::downloads::Downloads;
+use crate::stores::net::reconnect::Usable;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::stores::redis::protocol::identity::Identity;
@@ -82,11 +83,6 @@ impl Connection {
     pub(crate) fn asking(&self) -> Connection {
         let connection = Connection::new(self.link.clone(), self.endpoint.clone());
         Connection { opened: self.opened, asking: true, ..connection }
-    }
-
-    /// Whether new commands may go over this connection.
-    pub(crate) fn is_usable(&self) -> bool {
-        !self.link.broken.load(Ordering::Acquire) && self.endpoint.primary.as_ref().is_none_or(Primary::is_trusted)
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -204,6 +200,12 @@ impl Connection {
             Err(earlier) => earlier.min(sent),
         };
         now.saturating_since(Time::from_nanos(since))
+    }
+}
+
+impl Usable for Connection {
+    fn is_usable(&self) -> bool {
+        !self.link.broken.load(Ordering::Acquire) && self.endpoint.primary.as_ref().is_none_or(Primary::is_trusted)
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct Setup {
 #[derive(Clone)]
 pub(crate) struct Connector {
     target: Target,
-    endpoint: Arc<Endpoint>,
+    pub(crate) endpoint: Arc<Endpoint>,
     setup: Setup,
     /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     checks: Option<Arc<Checks>>,
@@ -82,10 +82,6 @@ impl Connector {
 
     pub(crate) fn connect_timeout(&self) -> Duration {
         self.setup.dialer.timeout
-    }
-
-    pub(crate) fn endpoint(&self) -> &Endpoint {
-        &self.endpoint
     }
 
     /// Judges whether the connections are encrypted.

@@ -11,16 +11,16 @@ use tokio::runtime::{self, Handle};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::connection::{Connection, Endpoint};
+use super::connection::Connection;
 use super::connector::{Connector, Outcome};
 use crate::store::StoreError;
-use crate::stores::net::reconnect::{Reconnect, Usable, runtime};
+use crate::stores::net::reconnect::{Reconnect, runtime};
 use crate::stores::redis::protocol::errors::not_connected_within;
 use crate::sync::RwLock;
 
 /// The connections to one server.
 pub(crate) struct Pool {
-    connector: Connector,
+    pub(crate) connector: Connector,
     slots: RwLock<Vec<Slot>>,
 }
 
@@ -38,16 +38,8 @@ struct Slot {
 type Attempt = watch::Receiver<Option<Outcome>>;
 
 impl Pool {
-    pub(crate) fn new(connector: Connector) -> Pool {
-        Pool { connector, slots: RwLock::default() }
-    }
-
-    pub(crate) fn endpoint(&self) -> &Endpoint {
-        self.connector.endpoint()
-    }
-
-    pub(crate) fn connector(&self) -> &Connector {
-        &self.connector
+    pub(crate) fn new(connector: Connector) -> Arc<Pool> {
+        Arc::new(Pool { connector, slots: RwLock::default() })
     }
 
     /// Returns the running runtime's connection. If none works, it opens one, and waits for that within `timeout`. With the
@@ -61,21 +53,16 @@ impl Pool {
     ///
     /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
     pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
-        match self.at_once()? {
+        match self.usable(runtime()?.id()) {
             Some(connection) => Ok(connection),
             // The future is in a box, because it is larger than what each command should carry.
             None => Box::pin(self.connect(timeout)).await,
         }
     }
 
-    /// Returns the running runtime's connection, if one works.
-    pub(crate) fn at_once(&self) -> Result<Option<Arc<Connection>>, StoreError> {
-        runtime().map(|runtime| self.usable(runtime.id()))
-    }
-
     /// Whether the running runtime has a connection that works.
     pub(crate) fn is_ready(&self) -> bool {
-        self.at_once().is_ok_and(|connection| connection.is_some())
+        runtime().is_ok_and(|runtime| self.usable(runtime.id()).is_some())
     }
 
     /// Why the running runtime has no connection, if the last attempt failed.
@@ -98,13 +85,14 @@ impl Pool {
         }
     }
 
+    /// Returns the connection of a runtime, if it works.
     fn usable(&self, id: runtime::Id) -> Option<Arc<Connection>> {
         let slots = self.slots.read();
         slots.iter().find(|slot| slot.id == id)?.attempt.connection()
     }
 
     async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
-        let Endpoint { address, .. } = self.endpoint();
+        let address = &self.connector.endpoint.address;
         let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
         // The attempt knows whether the server is silent, and then ends by itself.
@@ -145,12 +133,6 @@ impl Pool {
         if !slot.watcher.is_finished() && !has_one(&slots) {
             slots.push(slot);
         }
-    }
-}
-
-impl Usable for Connection {
-    fn is_usable(&self) -> bool {
-        Connection::is_usable(self)
     }
 }
 

@@ -48,17 +48,17 @@ impl Node {
     /// Whether the server can probably answer at once. If there is no connection, this begins to open one, so that a server that comes back is
     /// found.
     pub(super) fn is_ready(&self) -> bool {
-        if self.server.is_ready() {
+        if self.server.pool.is_ready() {
             let silent = self.is_silent();
             if silent {
                 self.fails(&StoreError::unanswered("it does not answer"));
             }
             return !silent;
         }
-        if let Some(why) = self.server.why_unconnected() {
+        if let Some(why) = self.server.pool.why_none() {
             self.fails(&why);
         }
-        self.server.begin_to_connect();
+        self.server.pool.begin();
         false
     }
 

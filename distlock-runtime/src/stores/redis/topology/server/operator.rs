@@ -40,7 +40,7 @@ impl Server {
             Err(error) if is_one_of_a_quorum => vec![Finding::warning("connection", error.to_string(), fix)],
             Err(error) => vec![Finding::error("connection", error.to_string(), fix)],
         };
-        findings.push(self.pool.connector().transport());
+        findings.push(self.pool.connector.transport());
         findings
     }
 
