@@ -12,7 +12,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::TryFutureExt;
 use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -20,15 +19,15 @@ use tokio::time::{Instant, timeout_at};
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
 use self::topology::{GRACE, Topology};
-use super::list::{about, list, list_marks};
 use super::part::{Part, slot};
 use super::server::Server;
 use super::store::Servers;
 use crate::FencingToken;
-use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
+use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
-use crate::stores::redis::protocol::scripts::{STATUS, Script};
+use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
+use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::waiters::Reply;
 use crate::stores::wait::wakeups::Wakeups;
@@ -247,15 +246,9 @@ impl Servers for Cluster {
         self.ask_owner(lock, |node, lock| Box::pin(node.inspect(script, lock))).await
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pages = self.topology.connect().map_ok(move |()| list(self.topology.owners(), 0, prefix, timeout, status));
-        Box::pin(pages.try_flatten_stream())
-    }
-
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        let pages = self.topology.connect().map_ok(move |()| list_marks(self.topology.owners(), prefix, timeout));
-        Box::pin(pages.try_flatten_stream())
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {
+        self.topology.connect().await?;
+        Ok(self.topology.owners().iter().map(|node| node.pool.clone()).collect())
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {

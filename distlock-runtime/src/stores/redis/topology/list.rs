@@ -1,30 +1,21 @@
 //! Lists the locks or marks of one server after the other.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::store::{Lock, LockStatus, Pages, StoreError, paged, pages};
 use crate::stores::redis::operations::inspect::Pattern;
+use crate::stores::redis::transport::pool::Pool;
 
 /// How many scripts are in flight. A renewal on the same server waits for no more than these.
 const PIPELINE: usize = 64;
 
-/// A server whose keys can be listed.
-pub(super) trait Scan {
-    /// Returns the next cursor, which is 0 at the end, and some keys.
-    fn scan_keys(
-        &self,
-        pattern: Pattern<'_>,
-        cursor: u64,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<(u64, Vec<String>), StoreError>> + Send;
-}
-
-struct Cursor<S> {
+struct Cursor {
     /// The last one is being scanned.
-    servers: Vec<S>,
+    servers: Vec<Arc<Pool>>,
     scan: u64,
     /// How many more servers may fail.
     spare: usize,
@@ -33,8 +24,8 @@ struct Cursor<S> {
 }
 
 /// Scans all servers, of which `spare` may fail, and asks for the `status` of each key.
-pub(super) fn list<'a, S: Scan + Send + Sync + 'a, F>(
-    servers: Vec<S>,
+pub(super) fn list<'a, F>(
+    servers: Vec<Arc<Pool>>,
     spare: usize,
     prefix: &'a str,
     timeout: Duration,
@@ -51,22 +42,24 @@ where
     })
 }
 
-pub(super) fn list_marks<'a, S: Scan + Send + Sync + 'a>(
-    servers: Vec<S>,
-    prefix: &'a str,
-    timeout: Duration,
-) -> Pages<'a, String> {
+pub(super) fn list_marks(servers: Vec<Arc<Pool>>, prefix: &str, timeout: Duration) -> Pages<'_, String> {
     pages(Cursor { servers, scan: 0, spare: 0, seen: HashSet::new() }, move |mut cursor| async move {
         let keys = cursor.next_keys(Pattern { prefix, is_of_marks: true }, timeout).await?;
         Ok((keys, (!cursor.servers.is_empty()).then_some(cursor)))
     })
 }
 
-impl<S: Scan> Cursor<S> {
+impl Cursor {
     async fn next_keys(&mut self, pattern: Pattern<'_>, timeout: Duration) -> Result<Vec<String>, StoreError> {
         let Some(server) = self.servers.last() else { return Ok(Vec::new()) };
+        let scan =
+            async || server.get(server.connector.connect_timeout()).await?.scan(pattern, self.scan, timeout).await;
+        let found = match scan().await {
+            Err(error) if error.is_interrupted() => scan().await,
+            found => found,
+        };
         let mut keys;
-        (self.scan, keys) = match server.scan_keys(pattern, self.scan, timeout).await {
+        (self.scan, keys) = match found {
             Ok(found) => found,
             Err(error) => {
                 self.spare = self.spare.checked_sub(1).ok_or(error)?;

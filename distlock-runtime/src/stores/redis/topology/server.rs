@@ -12,15 +12,14 @@ use std::time::Duration;
 use tracing::warn;
 
 use self::release::released;
-use super::list::{about, list, list_marks};
 use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Answer, Finding, Lock, LockStatus, Pages, Released, Renewed, StoreError};
+use crate::store::{Answer, Finding, Lock, LockStatus, Released, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
-use crate::stores::redis::protocol::scripts::{MINT, RELEASE, STATUS, Script};
+use crate::stores::redis::protocol::scripts::{MINT, RELEASE, Script};
 use crate::stores::redis::protocol::value::Value as OurValue;
 use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
@@ -344,18 +343,8 @@ impl Servers for Server {
         self.connection(self.connect_timeout).await?.inspect(script, lock).await
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        list(
-            vec![self],
-            0,
-            prefix,
-            timeout,
-            move |key| async move { self.inspect(&STATUS, &about(&key, timeout)).await },
-        )
-    }
-
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        list_marks(vec![self], prefix, timeout)
+    async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {
+        Ok(vec![self.pool.clone()])
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::{join, join_all, join3};
+use futures_util::{FutureExt, TryFutureExt};
 
+use super::list::{about, list, list_marks};
 use super::part::{Part, slot};
 use crate::FencingToken;
 use crate::store::{
@@ -22,6 +23,7 @@ use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::stores::redis::transport::connection::Connection;
+use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::SendHeartbeats;
 use crate::stores::wait::waiters::{Reply, Waiters};
 use crate::stores::wait::wakeups::Wakeups;
@@ -65,9 +67,8 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         lock: &Lock<'_>,
     ) -> impl Future<Output = Result<LockStatus, StoreError>> + Send;
 
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a>;
-
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String>;
+    /// The pools of the servers that have locks.
+    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>, StoreError>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
@@ -297,11 +298,14 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        self.servers.list(prefix, timeout)
+        let status = move |key: String| async move { self.servers.inspect(&STATUS, &about(&key, timeout)).await };
+        let pages = self.servers.pools().map_ok(move |pools| list(pools, 0, prefix, timeout, status));
+        Box::pin(pages.try_flatten_stream())
     }
 
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.servers.list_marks(prefix, timeout)
+        let pages = self.servers.pools().map_ok(move |pools| list_marks(pools, prefix, timeout));
+        Box::pin(pages.try_flatten_stream())
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

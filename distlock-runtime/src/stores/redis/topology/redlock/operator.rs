@@ -49,14 +49,12 @@ impl Redlock {
 
     pub(super) fn list_on_all<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        list(self.servers(), (self.nodes.len() - 1) / 2, prefix, timeout, status)
+        let pools = self.nodes.iter().map(|node| node.server.pool.clone()).collect();
+        list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
     }
 
     pub(super) async fn findings(&self, timeout: Duration) -> Vec<Finding> {
-        Server::findings_of_all(&self.servers(), true, timeout).await
-    }
-
-    fn servers(&self) -> Vec<&Server> {
-        self.nodes.iter().map(|node| &node.server).collect()
+        let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
+        Server::findings_of_all(&servers, true, timeout).await
     }
 }

@@ -6,26 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::Server;
-use crate::store::{Finding, StoreError};
+use crate::store::Finding;
 use crate::stores::redis::operations::diagnose::Replication;
-use crate::stores::redis::operations::inspect::Pattern;
-use crate::stores::redis::topology::list::Scan;
-
-impl<S: Borrow<Server> + Sync> Scan for S {
-    async fn scan_keys(
-        &self,
-        pattern: Pattern<'_>,
-        cursor: u64,
-        timeout: Duration,
-    ) -> Result<(u64, Vec<String>), StoreError> {
-        let server: &Server = self.borrow();
-        let scan = async || server.connection(server.connect_timeout).await?.scan(pattern, cursor, timeout).await;
-        match scan().await {
-            Err(error) if error.is_interrupted() => scan().await,
-            found => found,
-        }
-    }
-}
 
 impl Server {
     /// `is_one_of_a_quorum` says whether Redlock uses the server.
