@@ -20,12 +20,10 @@ use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
 use self::topology::{GRACE, Topology};
 use super::part::{Part, slot};
-use super::server::Server;
-use super::store::Servers;
+use super::server::{Server, Servers};
 use crate::FencingToken;
-use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
+use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
-use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -108,25 +106,6 @@ impl Cluster {
             None => Err(StoreError::permanent("no lock was asked for")),
         }
     }
-
-    async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed, StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock))).await
-    }
-
-    /// Asks the node that has the slot of a lock.
-    async fn ask_owner<T>(
-        &self,
-        lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
-        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
-        loop {
-            match ask(redirects.node(), &redirects.in_time(lock)).await {
-                Err(error) if redirects.follow(&error).await => {}
-                answer => return redirects.end(answer),
-            }
-        }
-    }
 }
 
 impl SendHeartbeats for Cluster {
@@ -142,10 +121,6 @@ impl SendHeartbeats for Cluster {
 
 impl Servers for Cluster {
     const HAS_SLOTS: bool = true;
-
-    async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.ping(lock))).await
-    }
 
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
     /// other nodes, and the node may soon have a successor.
@@ -178,7 +153,7 @@ impl Servers for Cluster {
             let reply = redirects.node().acquire(&in_time, ask, over).await;
             if let Some(Redirect::TryAgain) = reply.as_ref().err().and_then(Redirect::of)
                 && let Some(lock) = in_time.iter().find(|lock| lock.idempotent)
-                && let Ok(Some(result)) = self.result(lock).await
+                && let Ok(Some(result)) = self.ask_owner(lock, |node, lock| Box::pin(node.result(lock))).await
             {
                 // A request that names one key has an answer also while the slot moves.
                 return Ok(Reply::Done(result));
@@ -195,7 +170,7 @@ impl Servers for Cluster {
             locks,
             answer,
             |node, locks, answer| Box::pin(node.renew(locks, answer)),
-            |cluster, lock| Box::pin(cluster.renew_one(lock)),
+            |cluster, lock| Box::pin(cluster.ask_owner(lock, |node, lock| Box::pin(node.renew_one(lock)))),
         )
         .await;
     }
@@ -230,20 +205,18 @@ impl Servers for Cluster {
         }
     }
 
-    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.mint(lock))).await
-    }
-
-    async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.result(lock))).await
-    }
-
-    async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.forget(lock))).await
-    }
-
-    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
-        self.ask_owner(lock, |node, lock| Box::pin(node.inspect(script, lock))).await
+    async fn ask_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
+    ) -> Result<T, StoreError> {
+        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
+        loop {
+            match ask(redirects.node(), &redirects.in_time(lock)).await {
+                Err(error) if redirects.follow(&error).await => {}
+                answer => return redirects.end(answer),
+            }
+        }
     }
 
     async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {

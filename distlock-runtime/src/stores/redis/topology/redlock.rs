@@ -26,7 +26,7 @@ use self::quorum::{Attempts, Count, Tally, Verdict};
 use self::request::Request;
 use self::round::{Ready, Round};
 use super::server::Server;
-use super::store::{MAX_IN_FLIGHT, Servers};
+use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal, Released, Renewed,

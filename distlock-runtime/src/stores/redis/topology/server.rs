@@ -4,6 +4,7 @@ mod operator;
 mod release;
 
 use std::fmt;
+use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +13,9 @@ use std::time::Duration;
 use tracing::warn;
 
 use self::release::released;
-use super::store::Servers;
 use crate::FencingToken;
 use crate::clock::Time;
-use crate::store::{Answer, Finding, Lock, LockStatus, Released, Renewed, StoreError};
+use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
@@ -205,6 +205,47 @@ impl Server {
         self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
     }
 
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        match self.connection(self.connect_timeout).await?.ping(lock).await {
+            Err(error) if error.is_interrupted() => self.connection(self.connect_timeout).await?.ping(lock).await,
+            answer => answer,
+        }
+    }
+
+    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+        let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
+        let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
+        if let (Some(_), Some(replicas)) = (token, &self.replicas) {
+            replicas.confirm(&replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
+        }
+        Ok(token)
+    }
+
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+        let connection = self.connection(self.connect_timeout).await?;
+        let ready = match &self.replicas {
+            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout).await?)),
+            None => None,
+        };
+        let Some(saved) = connection.result(lock).await? else { return Ok(None) };
+        let confirmed = match ready {
+            Some((replicas, ready)) => self.confirm_result(replicas, &ready, lock).await?,
+            None => true,
+        };
+        Ok(confirmed.then_some(saved))
+    }
+
+    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
+        let connection = self.connection(self.connect_timeout).await?;
+        let removed = connection.on_result("DEL", lock).await?;
+        connection.number(&removed).map(|removed| removed == 1)
+    }
+
+    /// Runs `STATUS` or `REVOKE`.
+    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        self.connection(self.connect_timeout).await?.inspect(script, lock).await
+    }
+
     /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether they can, once, and logs it.
     async fn try_to_publish(&self) {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
@@ -223,6 +264,51 @@ fn renewed(answer: i64) -> Result<Renewed, StoreError> {
         1.. => Ok(Renewed::Extended),
         0 => Ok(Renewed::Lost),
         _ => Err(StoreError::revoked()),
+    }
+}
+
+/// What a `RedisStore` asks: one server, or the nodes of a cluster.
+pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
+    /// Whether it is known from the start that only the locks of one slot can be acquired in one step.
+    const HAS_SLOTS: bool = false;
+
+    fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
+    fn acquire(
+        &self,
+        locks: &[Lock<'_>],
+        ask: Ask,
+        over: &mut Option<Arc<Connection>>,
+    ) -> impl Future<Output = Result<Reply, StoreError>> + Send;
+
+    fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) -> impl Future<Output = ()> + Send;
+
+    fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) -> impl Future<Output = ()> + Send;
+
+    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released, StoreError>> + Send;
+
+    /// Asks the server that has a lock. In a cluster, it asks again after each redirect.
+    fn ask_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
+    ) -> impl Future<Output = Result<T, StoreError>> + Send;
+
+    /// The pools of the servers that have locks.
+    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>, StoreError>> + Send;
+
+    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
+
+    /// Raises the last fencing tokens of locks that are in one slot.
+    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Wakes callers for as long as the subscription lasts. Returns why it ended.
+    fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
+
+    /// Runs in the background for as long as the store is in use.
+    fn run_in_background(&self) -> impl Future<Output = ()> + Send {
+        pending()
     }
 }
 
@@ -296,13 +382,6 @@ impl Servers for Server {
         Box::pin(self.release_by_script(lock, answer, begin)).await
     }
 
-    async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
-        match self.connection(self.connect_timeout).await?.ping(lock).await {
-            Err(error) if error.is_interrupted() => self.connection(self.connect_timeout).await?.ping(lock).await,
-            answer => answer,
-        }
-    }
-
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
         let apart = || {
             format!("the clock of {} is more than a day behind that of another node; set both right", self.address())
@@ -310,37 +389,12 @@ impl Servers for Server {
         if Server::raise(self, locks, token).await? { Ok(()) } else { Err(StoreError::transient(apart())) }
     }
 
-    async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
-        let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
-        let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
-        if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            replicas.confirm(&replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
-        }
-        Ok(token)
-    }
-
-    async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
-        let connection = self.connection(self.connect_timeout).await?;
-        let ready = match &self.replicas {
-            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout).await?)),
-            None => None,
-        };
-        let Some(saved) = connection.result(lock).await? else { return Ok(None) };
-        let confirmed = match ready {
-            Some((replicas, ready)) => self.confirm_result(replicas, &ready, lock).await?,
-            None => true,
-        };
-        Ok(confirmed.then_some(saved))
-    }
-
-    async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
-        let connection = self.connection(self.connect_timeout).await?;
-        let removed = connection.on_result("DEL", lock).await?;
-        connection.number(&removed).map(|removed| removed == 1)
-    }
-
-    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
-        self.connection(self.connect_timeout).await?.inspect(script, lock).await
+    async fn ask_owner<T: Send>(
+        &self,
+        lock: &Lock<'_>,
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
+    ) -> Result<T, StoreError> {
+        ask(self, lock).await
     }
 
     async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {

@@ -1,7 +1,6 @@
 //! The store for all that has one copy of each lock: a single server, a service with sentinels, and a cluster.
 
 use std::fmt;
-use std::future::pending;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,6 +11,7 @@ use futures_util::{FutureExt, TryFutureExt};
 
 use super::list::{about, list, list_marks};
 use super::part::{Part, slot};
+use super::server::Servers;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,
@@ -22,67 +22,10 @@ use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
-use crate::stores::redis::transport::connection::Connection;
-use crate::stores::redis::transport::pool::Pool;
-use crate::stores::wait::heartbeats::SendHeartbeats;
 use crate::stores::wait::waiters::{Reply, Waiters};
-use crate::stores::wait::wakeups::Wakeups;
 
 /// A server answers this many pipelined acquisitions within some milliseconds.
 pub(super) const MAX_IN_FLIGHT: usize = 256;
-
-/// What a [`RedisStore`] asks: one server, or the nodes of a cluster.
-pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
-    /// Whether it is known from the start that only the locks of one slot can be acquired in one step.
-    const HAS_SLOTS: bool = false;
-
-    fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<(), StoreError>> + Send;
-
-    fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
-
-    /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
-    fn acquire(
-        &self,
-        locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
-    ) -> impl Future<Output = Result<Reply, StoreError>> + Send;
-
-    fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) -> impl Future<Output = ()> + Send;
-
-    fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) -> impl Future<Output = ()> + Send;
-
-    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released, StoreError>> + Send;
-
-    fn mint(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<FencingToken>, StoreError>> + Send;
-
-    fn result(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<String>, StoreError>> + Send;
-
-    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool, StoreError>> + Send;
-
-    /// Runs `STATUS` or `REVOKE`.
-    fn inspect(
-        &self,
-        script: &'static Script,
-        lock: &Lock<'_>,
-    ) -> impl Future<Output = Result<LockStatus, StoreError>> + Send;
-
-    /// The pools of the servers that have locks.
-    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>, StoreError>> + Send;
-
-    fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
-
-    /// Raises the last fencing tokens of locks that are in one slot.
-    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send;
-
-    /// Wakes callers for as long as the subscription lasts. Returns why it ended.
-    fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
-
-    /// Runs in the background for as long as the store is in use.
-    fn run_in_background(&self) -> impl Future<Output = ()> + Send {
-        pending()
-    }
-}
 
 /// Keeps locks in Redis.
 pub(crate) struct RedisStore<S> {
@@ -218,6 +161,11 @@ impl<S: Servers> RedisStore<S> {
         Err(StoreError::unsettled(format!("{text}; whether the others could be released isn't known")).at(index))
     }
 
+    /// Runs `STATUS` or `REVOKE`.
+    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+        self.servers.ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock))).await
+    }
+
     async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         if self.in_doubt.has(locks) {
             Box::pin(self.release_in_doubt(locks, answer)).await;
@@ -254,7 +202,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        Box::pin(async move { self.servers.ping(&lock).await })
+        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.ping(lock))).await })
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
@@ -277,28 +225,32 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        Box::pin(async move { self.servers.mint(&lock).await.inspect(|token| self.identity.saw(*token)) })
+        Box::pin(async move {
+            let token = self.servers.ask_owner(&lock, |server, lock| Box::pin(server.mint(lock))).await?;
+            self.identity.saw(token);
+            Ok(token)
+        })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        Box::pin(async move { self.servers.result(&lock).await })
+        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.result(lock))).await })
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        Box::pin(async move { self.servers.forget(&lock).await })
+        Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.forget(lock))).await })
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         Box::pin(async move {
-            match self.servers.inspect(&STATUS, &lock).await {
-                Err(error) if error.is_interrupted() => self.servers.inspect(&STATUS, &lock).await,
+            match self.inspect(&STATUS, &lock).await {
+                Err(error) if error.is_interrupted() => self.inspect(&STATUS, &lock).await,
                 status => status,
             }
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |key: String| async move { self.servers.inspect(&STATUS, &about(&key, timeout)).await };
+        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
         let pages = self.servers.pools().map_ok(move |pools| list(pools, 0, prefix, timeout, status));
         Box::pin(pages.try_flatten_stream())
     }
@@ -309,7 +261,7 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(async move { self.servers.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -13,7 +13,7 @@ use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::FREE;
-use crate::stores::redis::topology::store::Servers;
+use crate::stores::redis::topology::server::Servers;
 use crate::stores::wait::waiters::Reply;
 
 type Requests = Arc<[Request]>;

@@ -11,7 +11,6 @@ use crate::store::{Finding, Holder, Lock, LockStatus, Pages, StoreError};
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 use crate::stores::redis::topology::list::{about, list};
 use crate::stores::redis::topology::server::Server;
-use crate::stores::redis::topology::store::Servers;
 
 impl Redlock {
     /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
