@@ -220,7 +220,7 @@ impl Redlock {
         &self,
         requests: &[Request],
         locks: usize,
-        round: &mut Round<A, F>,
+        round: &mut Round<A, Vec<Result<bool, StoreError>>>,
         mut answer: impl FnMut(usize, Result<bool, StoreError>),
     ) where
         A: Fn(usize, Arc<Node>, Ready) -> F,
