@@ -1,12 +1,11 @@
 //! Opens connections to a server, and subscribes to its messages.
 
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::Stream as _;
+use futures_util::StreamExt;
 use redis::aio::PubSub;
 use redis::{Client, ConnectionAddr, RedisError};
 use tokio::task::JoinSet;
@@ -160,15 +159,8 @@ impl Connector {
             None => return not_connected_within(self.connect_timeout(), &endpoint.address),
         };
         wakeups.subscribed();
-        let (mut messages, mut moved) = (pin!(subscription.on_message()), pin!(moved(&endpoint)));
-        let mut next = async || {
-            poll_fn(|cx| match moved.as_mut().poll(cx) {
-                Poll::Ready(()) => Poll::Ready(None),
-                Poll::Pending => messages.as_mut().poll_next(cx),
-            })
-            .await
-        };
-        while let Some(message) = next().await {
+        let mut messages = pin!(subscription.on_message().take_until(moved(&endpoint)));
+        while let Some(message) = messages.next().await {
             wakeups.wake(value::token(&String::from_utf8_lossy(message.get_payload_bytes())));
         }
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
