@@ -70,6 +70,7 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
         Servers::Cluster { seeds, like } => {
             let identity = setup.identity.clone();
             let like = client(like)?.get_connection_info().clone();
+            let setup = Setup { in_cluster: true, ..setup };
             Arc::new(RedisStore::new(Cluster::new(Access { seeds, like, setup }), identity))
         }
         Servers::Redlock(_) if config.replica_acks > 0 => {
@@ -105,6 +106,7 @@ fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
         prefix,
         dialer: Dialer { tls: Some(tls), timeout: config.connect_timeout() },
         has_batches: true,
+        in_cluster: false,
         credentials: config.credentials.clone(),
         replica_acks: config.replica_acks,
         checks: Checks::new(config.skipped_checks.clone()),

@@ -21,7 +21,6 @@ use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
 use crate::stores::redis::protocol::scripts::{MINT, RELEASE, Script};
 use crate::stores::redis::protocol::value::Value as OurValue;
-use crate::stores::redis::transport::checks::Checks;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
 use crate::stores::redis::transport::pool::Pool;
@@ -33,7 +32,6 @@ use crate::stores::wait::wakeups::Wakeups;
 pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
     connect_timeout: Duration,
-    checks: Arc<Checks>,
     is_checked: AtomicBool,
     tried_to_publish: AtomicBool,
     /// Set if replicas must confirm a lock.
@@ -56,7 +54,6 @@ impl Server {
         Server {
             pool: Pool::new(connector),
             connect_timeout: setup.dialer.timeout,
-            checks: setup.checks.clone(),
             is_checked: AtomicBool::new(false),
             tried_to_publish: AtomicBool::new(false),
             replicas,
@@ -69,7 +66,6 @@ impl Server {
         Server {
             pool: self.pool.clone(),
             connect_timeout: self.connect_timeout,
-            checks: self.checks.clone(),
             is_checked: AtomicBool::new(true),
             tried_to_publish: AtomicBool::new(true),
             replicas: self.replicas.clone(),
@@ -323,7 +319,7 @@ impl Servers for Server {
     async fn connect(&self) -> Result<(), StoreError> {
         let connection = self.pool.get(self.connect_timeout).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
-            self.checks.check(&connection, self.connect_timeout).await;
+            self.pool.connector.setup.checks.check(&connection, self.connect_timeout).await;
         }
         Ok(())
     }

@@ -29,8 +29,6 @@ use crate::stores::{Credentials, CredentialsProvider};
 #[derive(Clone)]
 pub(crate) enum Target {
     Server(Arc<Client>),
-    /// A node of a cluster.
-    Node(Arc<Client>),
     /// The primary of a service. Sentinels are asked for it before each connection.
     Service(Arc<Service>),
 }
@@ -42,6 +40,8 @@ pub(crate) struct Setup {
     pub(crate) dialer: Dialer,
     pub(crate) credentials: CredentialsProvider,
     pub(crate) has_batches: bool,
+    /// Whether the servers are the nodes of a cluster.
+    pub(crate) in_cluster: bool,
     /// How many replicas must confirm a lock.
     pub(crate) replica_acks: u32,
     /// It is shared, so that nothing is logged twice.
@@ -54,7 +54,7 @@ pub(crate) struct Setup {
 pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
-    setup: Setup,
+    pub(crate) setup: Setup,
     /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     checks: Option<Arc<Checks>>,
 }
@@ -64,13 +64,17 @@ pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
 impl Connector {
     pub(crate) fn new(target: Target, setup: &Setup) -> Connector {
         let address = match &target {
-            Target::Server(client) | Target::Node(client) => describe(client.get_connection_info().addr()),
+            Target::Server(client) => describe(client.get_connection_info().addr()),
             Target::Service(service) => service.describe(),
         };
-        let (prefix, identity) = (setup.prefix.clone(), setup.identity.clone());
-        let in_cluster = matches!(target, Target::Node(_));
-        let endpoint =
-            Arc::new(Endpoint { address, prefix, identity, primary: None, in_cluster, has_batches: setup.has_batches });
+        let endpoint = Arc::new(Endpoint {
+            address,
+            prefix: setup.prefix.clone(),
+            identity: setup.identity.clone(),
+            primary: None,
+            in_cluster: setup.in_cluster,
+            has_batches: setup.has_batches,
+        });
         Connector { target, endpoint, setup: setup.clone(), checks: Some(setup.checks.clone()) }
     }
 
@@ -86,7 +90,7 @@ impl Connector {
     /// Judges whether the connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let clients = match &self.target {
-            Target::Server(client) | Target::Node(client) => std::slice::from_ref(&**client),
+            Target::Server(client) => std::slice::from_ref(&**client),
             Target::Service(service) => &service.sentinels,
         };
         let addresses = || clients.iter().map(|client| client.get_connection_info().addr());
@@ -101,7 +105,7 @@ impl Connector {
     /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
     pub(crate) async fn watch(self) {
         match self.target.clone() {
-            Target::Server(_) | Target::Node(_) => pending().await,
+            Target::Server(_) => pending().await,
             Target::Service(service) => service.watch(self.setup.credentials.clone(), self.connect_timeout()).await,
         }
     }
@@ -170,7 +174,7 @@ impl Connector {
     async fn client(&self) -> Result<(Client, Arc<Endpoint>), StoreError> {
         let login = self.setup.credentials.fetch(self.connect_timeout()).await?;
         let (client, endpoint) = match &self.target {
-            Target::Server(client) | Target::Node(client) => (Client::clone(client), self.endpoint.clone()),
+            Target::Server(client) => (Client::clone(client), self.endpoint.clone()),
             Target::Service(service) => {
                 let primary = service.find(self.connect_timeout(), login.as_ref()).await?.primary;
                 (primary.client().map_err(|error| self.failed(error))?, self.endpoint_of(primary))
@@ -198,7 +202,7 @@ impl Connector {
 
     async fn open(&self, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
-            Target::Server(client) | Target::Node(client) => {
+            Target::Server(client) => {
                 let link = handshake(self.connect_timeout(), open(client, &self.setup.dialer, login)).await;
                 let link = link.ok_or_else(|| self.timed_out())?;
                 (link.map_err(|error| self.failed(error))?, self.endpoint.clone())

@@ -173,7 +173,7 @@ impl State {
         let client: Client = address.client(&access.like).map_err(|error| {
             StoreError::permanent(format!("{address}, which is a node of the cluster, can't be used: {error}"))
         })?;
-        let server = Arc::new(Server::new(Target::Node(Arc::new(client)), &access.setup));
+        let server = Arc::new(Server::new(Target::Server(Arc::new(client)), &access.setup));
         self.nodes.insert(address.clone(), Node { server: server.clone(), known: Time::now() });
         Ok(server)
     }
