@@ -33,7 +33,7 @@ use crate::sync::Mutex;
 
 /// A cluster.
 pub(crate) struct Cluster {
-    topology: Arc<Topology>,
+    topology: Topology,
 }
 
 impl fmt::Debug for Cluster {
@@ -44,7 +44,7 @@ impl fmt::Debug for Cluster {
 
 impl Cluster {
     pub(crate) fn new(access: Access) -> Cluster {
-        Cluster { topology: Arc::new(Topology::new(access)) }
+        Cluster { topology: Topology::new(access) }
     }
 
     /// Sends each node the request for its locks. If a node names another one for a lock, the lock is asked for alone. So a failing node

@@ -105,7 +105,10 @@ impl<'a> Redirects<'a> {
         self.followed += 1;
         self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
-            Redirect::Moved(address) => self.moved(address).await,
+            Redirect::Moved(address) => match self.known(address).await {
+                Ok(address) => self.topology.move_slot(self.slot, &address),
+                Err(error) => Err(error),
+            },
             Redirect::Ask(address) => match self.known(address).await {
                 Ok(address) => self.topology.node(&address).map(|node| Arc::new(node.asking())),
                 Err(error) => Err(error),
@@ -122,10 +125,6 @@ impl<'a> Redirects<'a> {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
         }
         self.followed <= MOST && !self.left().is_zero()
-    }
-
-    async fn moved(&self, address: Address) -> Result<Arc<Server>, StoreError> {
-        self.topology.move_slot(self.slot, &self.known(address).await?)
     }
 
     /// The address that a node names, if the other nodes know it, too. A node that has joined another cluster names nodes of that one.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::{Client, ConnectionInfo};
+use redis::ConnectionInfo;
 use tokio::sync::{Mutex, Notify};
 
 use super::view::{Map, View, ids_of};
@@ -90,33 +90,33 @@ impl Topology {
     }
 
     pub(super) fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
-        let state = self.read();
+        let state = self.state.read();
         state.nodes.get(state.map.owner(slot)?).map(|node| node.server.clone())
     }
 
     /// Whether a node has this address, as far as it is known.
     pub(super) fn knows(&self, address: &Address) -> bool {
-        self.read().addresses.contains(address)
+        self.state.read().addresses.contains(address)
     }
 
     /// The nodes that have slots.
     pub(super) fn owners(&self) -> Vec<Arc<Server>> {
-        let state = self.read();
+        let state = self.state.read();
         let owners = state.map.owners().into_iter().filter_map(|address| state.nodes.get(address));
         owners.map(|node| node.server.clone()).collect()
     }
 
     /// The node at an address that another node names.
     pub(super) fn node(&self, address: &Address) -> Result<Arc<Server>, StoreError> {
-        if let Some(node) = self.read().nodes.get(address) {
+        if let Some(node) = self.state.read().nodes.get(address) {
             return Ok(node.server.clone());
         }
-        self.write().node(address, &self.access)
+        self.state.write().node(address, &self.access)
     }
 
     /// Notes that another node has a slot now.
     pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Result<Arc<Server>, StoreError> {
-        let mut state = self.write();
+        let mut state = self.state.write();
         let node = state.node(address, &self.access)?;
         state.map.move_slot(slot, address);
         Ok(node)
@@ -129,7 +129,7 @@ impl Topology {
 
     /// Takes in what nodes have said, either about the same cluster as before or about a new one.
     fn take(&self, views: &[View], is_new: bool) {
-        let (now, mut state) = (Time::now(), self.write());
+        let (now, mut state) = (Time::now(), self.state.write());
         if is_new {
             state.map = Map::new();
         }
@@ -155,14 +155,6 @@ impl Topology {
     fn asked(&self) -> Time {
         Time::from_nanos(self.asked.load(Ordering::Relaxed))
     }
-
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> std::sync::RwLockWriteGuard<'_, State> {
-        self.state.write()
-    }
 }
 
 impl State {
@@ -170,7 +162,7 @@ impl State {
         if let Some(node) = self.nodes.get(address) {
             return Ok(node.server.clone());
         }
-        let client: Client = address.client(&access.like).map_err(|error| {
+        let client = address.client(&access.like).map_err(|error| {
             StoreError::permanent(format!("{address}, which is a node of the cluster, can't be used: {error}"))
         })?;
         let server = Arc::new(Server::new(Target::Server(Arc::new(client)), &access.setup));

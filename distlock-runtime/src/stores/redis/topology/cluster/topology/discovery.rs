@@ -31,7 +31,7 @@ const TURN: Duration = Duration::from_millis(500);
 
 impl Topology {
     /// Finds the nodes of the cluster.
-    pub(in crate::stores::redis::topology::cluster) async fn connect(&self) -> Result<(), StoreError> {
+    pub(crate) async fn connect(&self) -> Result<(), StoreError> {
         self.refresh(usize::MAX, PAUSE, self.connect_timeout()).await
     }
 
@@ -40,11 +40,7 @@ impl Topology {
     /// # Errors
     ///
     /// If it fails, nothing was sent to the node.
-    pub(in crate::stores::redis::topology::cluster) async fn owner(
-        &self,
-        slot: u16,
-        timeout: Duration,
-    ) -> Result<Arc<Server>, StoreError> {
+    pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>, StoreError> {
         match self.trusted_owner(slot) {
             Some(owner) => Ok(owner),
             None => Box::pin(self.owner_after_asking(slot, timeout)).await,
@@ -58,7 +54,7 @@ impl Topology {
     }
 
     /// The first node with slots that answers.
-    pub(in crate::stores::redis::topology::cluster) async fn answering(&self) -> Result<Arc<Server>, StoreError> {
+    pub(crate) async fn answering(&self) -> Result<Arc<Server>, StoreError> {
         let mut answers = JoinSet::new();
         for node in self.owners() {
             answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
@@ -75,7 +71,7 @@ impl Topology {
     }
 
     /// Returns when a node has no slots any more, or doesn't answer.
-    pub(in crate::stores::redis::topology::cluster) async fn is_lost(&self, node: &Arc<Server>) {
+    pub(crate) async fn is_lost(&self, node: &Arc<Server>) {
         loop {
             tokio::time::sleep(PERIOD).await;
             let has_slots = self.owners().iter().any(|owner| Arc::ptr_eq(owner, node));
@@ -86,7 +82,7 @@ impl Topology {
     }
 
     /// Asks the nodes again and again.
-    pub(in crate::stores::redis::topology::cluster) async fn watch(&self) {
+    pub(crate) async fn watch(&self) {
         loop {
             let hurried = timeout(PERIOD, self.hurry.notified()).await.is_ok();
             if hurried {
@@ -103,11 +99,7 @@ impl Topology {
     }
 
     /// Asks all nodes, unless somebody did so less than `age` ago.
-    pub(in crate::stores::redis::topology::cluster) async fn ask_all(
-        &self,
-        age: Duration,
-        within: Duration,
-    ) -> Result<(), StoreError> {
+    pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Result<(), StoreError> {
         let late = |_| StoreError::transient(format!("{} could not be found out about in time", self.describe()));
         timeout(within, self.refresh(usize::MAX, age, within)).await.map_err(late)?
     }
@@ -128,7 +120,7 @@ impl Topology {
         }
         let begin = Time::now();
         let mut answers = self.ask(self.some_nodes(most), within).await;
-        let ids = self.read().ids.clone();
+        let ids = self.state.read().ids.clone();
         answers.views = of_one_cluster(answers.views, &ids);
         let mut is_new = false;
         if !answers.has_claims() {
@@ -150,7 +142,7 @@ impl Topology {
     /// Returns up to `most` nodes, in random order.
     fn some_nodes(&self, most: usize) -> Vec<(Address, Arc<Server>)> {
         let mut nodes: Vec<_> = {
-            let state = self.read();
+            let state = self.state.read();
             state.nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect()
         };
         fastrand::shuffle(&mut nodes);
