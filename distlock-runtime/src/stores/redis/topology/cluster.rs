@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
-use self::topology::{GRACE, Topology};
+use self::topology::{GRACE, Topology, next_of};
 use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
@@ -256,23 +256,6 @@ impl Servers for Cluster {
 
     async fn run_in_background(&self) {
         self.topology.watch().await;
-    }
-}
-
-/// The next outcome. Nothing after the last one, or when the time is over.
-async fn next_of<T: 'static>(tries: &mut JoinSet<T>, until: Option<Instant>) -> Option<T> {
-    let next = async {
-        loop {
-            match tries.join_next().await {
-                Some(Ok(outcome)) => return Some(outcome),
-                Some(Err(_)) => {}
-                None => return None,
-            }
-        }
-    };
-    match until {
-        Some(until) => timeout_at(until, next).await.ok().flatten(),
-        None => next.await,
     }
 }
 

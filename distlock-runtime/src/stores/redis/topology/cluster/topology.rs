@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use redis::ConnectionInfo;
 use tokio::sync::{Mutex, Notify};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use super::view::{Map, View, ids_of};
 use crate::clock::Time;
@@ -154,6 +156,21 @@ impl Topology {
 
     fn asked(&self) -> Time {
         Time::from_nanos(self.asked.load(Ordering::Relaxed))
+    }
+}
+
+/// The next outcome. Returns `None` after the last one, or when the time is over.
+pub(super) async fn next_of<T: 'static>(tries: &mut JoinSet<T>, until: Option<Instant>) -> Option<T> {
+    let next = async {
+        loop {
+            if let Ok(outcome) = tries.join_next().await? {
+                return Some(outcome);
+            }
+        }
+    };
+    match until {
+        Some(until) => timeout_at(until, next).await.ok().flatten(),
+        None => next.await,
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use redis::{RedisError, Value};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
-use super::{GRACE, Topology};
+use super::{GRACE, Topology, next_of};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
@@ -60,11 +60,10 @@ impl Topology {
             answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
         }
         let mut failure = StoreError::transient(format!("of {}, no node is known to have slots", self.describe()));
-        while let Some(answer) = answers.join_next().await {
+        while let Some(answer) = next_of(&mut answers, None).await {
             match answer {
-                Ok(Ok(node)) => return Ok(node),
-                Ok(Err(error)) => failure = error,
-                Err(_) => {}
+                Ok(node) => return Ok(node),
+                Err(error) => failure = error,
             }
         }
         Err(failure)
@@ -157,17 +156,13 @@ impl Topology {
         }
         let mut answers = Answers { views: Vec::new(), failures: Vec::new() };
         let mut grace = None;
-        while let Some(answer) = match grace {
-            Some(grace) => timeout_at(grace, questions.join_next()).await.ok().flatten(),
-            None => questions.join_next().await,
-        } {
+        while let Some((address, answer)) = next_of(&mut questions, grace).await {
             match answer {
-                Ok((address, Ok((nodes, slots)))) => {
+                Ok((nodes, slots)) => {
                     answers.views.push(View::read(&nodes, &slots, &address));
                     grace.get_or_insert(Instant::now() + GRACE);
                 }
-                Ok((_, Err(error))) => answers.failures.push(error),
-                Err(_) => {}
+                Err(error) => answers.failures.push(error),
             }
         }
         answers
