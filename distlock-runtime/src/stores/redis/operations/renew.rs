@@ -27,11 +27,7 @@ impl Connection {
             return self.run_all(renewal, locks, begin).await;
         }
         let together = self.renew_together(&exclusive, begin);
-        let (exclusive, shared) = if shared.is_empty() {
-            (together.await, Vec::new())
-        } else {
-            join(together, self.run_all(renewal, &shared, begin)).await
-        };
+        let (exclusive, shared) = join(together, self.run_all(renewal, &shared, begin)).await;
         // The answers get the order of the locks.
         let (mut exclusive, mut shared) = (exclusive.into_iter(), shared.into_iter());
         let answers = locks.iter().map(|lock| if is_exclusive(lock) { exclusive.next() } else { shared.next() });
