@@ -82,7 +82,7 @@ impl Connection {
             Ok(answers) => {
                 answers.into_iter().zip(locks).map(|(answer, lock)| self.judge_one(answer, script(lock))).collect()
             }
-            Err(error) => locks.iter().map(|_| Err(self.explain(error.clone()))).collect(),
+            Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
     }
 

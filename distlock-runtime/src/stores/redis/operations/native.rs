@@ -36,7 +36,7 @@ impl Connection {
         let renewals: Vec<_> = locks.iter().map(renew).collect();
         match self.send_all(&renewals, left(timeout_of(locks), begin)).await {
             Ok(answers) => answers.into_iter().map(|answer| self.was_set(answer)).collect(),
-            Err(error) => locks.iter().map(|_| Err(self.explain(error.clone()))).collect(),
+            Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
     }
 

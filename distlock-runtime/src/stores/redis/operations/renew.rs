@@ -39,25 +39,23 @@ impl Connection {
         let left = left(timeout_of(locks), begin);
         match self.call(&RENEW_ALL, command, left).await {
             Ok(Value::Array(lost)) => {
-                let mut answers: Answers = locks.iter().map(|_| Ok(1)).collect();
+                let mut answers = vec![Ok(1); locks.len()];
                 for pair in lost.chunks(2) {
                     let [Value::Int(index), why] = pair else {
-                        return all(locks, &self.unexpected(&Value::Array(lost)));
+                        return vec![Err(self.unexpected(&Value::Array(lost))); locks.len()];
                     };
                     let answer = usize::try_from(*index).ok().and_then(|index| answers.get_mut(index));
-                    let Some(answer) = answer else { return all(locks, &self.unexpected(&Value::Array(lost))) };
+                    let Some(answer) = answer else {
+                        return vec![Err(self.unexpected(&Value::Array(lost))); locks.len()];
+                    };
                     *answer = self.number(why);
                 }
                 answers
             }
-            Ok(other) => all(locks, &self.unexpected(&other)),
+            Ok(other) => vec![Err(self.unexpected(&other)); locks.len()],
             // The server may refuse the command because of one lock, or because there are so many.
             Err(error) if !error.is_transient() => self.run_all(renewal, locks, begin).await,
-            Err(error) => all(locks, &error),
+            Err(error) => vec![Err(error); locks.len()],
         }
     }
-}
-
-fn all(locks: &[Lock<'_>], error: &StoreError) -> Answers {
-    locks.iter().map(|_| Err(error.clone())).collect()
 }

@@ -228,7 +228,7 @@ impl Redlock {
     {
         let mut tally = Tally::new(locks, self.nodes.len());
         for place in (0..self.nodes.len()).filter(|place| !may_stand(requests, *place)) {
-            let absent = (0..locks).map(|_| Ok(false)).collect();
+            let absent = vec![Ok(false); locks];
             tally.add(place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
         }
         while !tally.is_over() {

@@ -164,7 +164,7 @@ impl Server {
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
             Ok(connection) => connection.run_all(script, locks, begin).await,
-            Err(error) => locks.iter().map(|_| Err(error.clone())).collect(),
+            Err(error) => vec![Err(error); locks.len()],
         }
     }
 
@@ -182,7 +182,7 @@ impl Server {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(connection) => connection.renew(locks, begin).await,
-            Err(error) => locks.iter().map(|_| Err(error.clone())).collect(),
+            Err(error) => vec![Err(error); locks.len()],
         }
     }
 

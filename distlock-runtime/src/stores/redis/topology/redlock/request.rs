@@ -73,7 +73,7 @@ pub(super) fn by_lock(
     requests: &[Request],
     answers: impl IntoIterator<Item = Result<bool, StoreError>>,
 ) -> Vec<Result<bool, StoreError>> {
-    let mut all: Vec<Result<bool, StoreError>> = (0..locks).map(|_| Ok(false)).collect();
+    let mut all = vec![Ok(false); locks];
     for (request, answer) in requests.iter().zip(answers) {
         match (all.get_mut(request.index), answer) {
             (Some(lock), Ok(true)) => *lock = Ok(true),

@@ -49,7 +49,7 @@ struct Support {
 
 impl<C> PrimaryElection<C> {
     pub(super) fn new(sentinels: usize) -> PrimaryElection<C> {
-        PrimaryElection { votes: (0..sentinels).map(|_| None).collect(), servers: Vec::new() }
+        PrimaryElection { votes: vec![None; sentinels], servers: Vec::new() }
     }
 
     /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has named it.

@@ -58,7 +58,7 @@ impl Primary {
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
     pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider, connect_timeout: Duration) {
-        let mut connections: Vec<Option<Link>> = self.sentinels.iter().map(|_| None).collect();
+        let mut connections = vec![None; self.sentinels.len()];
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
         loop {
