@@ -19,7 +19,7 @@ pub(crate) enum Replication {
 
 impl Connection {
     pub(crate) async fn diagnose(&self, replication: Replication, timeout: Duration) -> Vec<Finding> {
-        let info = self.send(&Command::new("INFO"), timeout).await.map_err(|error| self.explain(error));
+        let info = self.request(&Command::new("INFO"), timeout).await;
         let mut findings = match info.and_then(|info| self.text(&info)) {
             Ok(info) => judge(&Info(&info), replication),
             Err(error) => {

@@ -114,19 +114,19 @@ impl Connection {
         let command = |name| Command::new(name).name(&self.endpoint.name(lock.key), ":ping");
         // Without scripts, our user needn't have the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts { command("PEXPIRE").number(1) } else { command("PTTL") };
-        self.send(&ping, lock.timeout).await.map(drop).map_err(|error| self.explain(error))
+        self.request(&ping, lock.timeout).await.map(drop)
     }
 
     /// Runs a command on the saved result of a lock.
     pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
         let command = scripts::on_result(command, &self.endpoint.name(lock.key));
-        self.send(&command, lock.timeout).await.map_err(|error| self.explain(error))
+        self.request(&command, lock.timeout).await
     }
 
     /// Reads the saved result of a lock, whose length isn't known.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
         let head = scripts::on_result("GETRANGE", &self.endpoint.name(lock.key)).number(0).number(SHORT_RESULT as u64);
-        match self.send(&head, lock.timeout).await.map_err(|error| self.explain(error))? {
+        match self.request(&head, lock.timeout).await? {
             Value::BulkString(head) if head.len() > SHORT_RESULT => self.download(lock, LONGEST_RESULT).await,
             whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
         }

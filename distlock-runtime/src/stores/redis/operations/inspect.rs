@@ -56,7 +56,7 @@ impl Connection {
         let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));
         let pattern = format!("{start}*{}{end}", encode_hash_tag(suffix));
         let scan = Command::new("SCAN").number(cursor).arg("MATCH").arg(&pattern).arg("COUNT").number(COUNT);
-        let answer = self.send(&scan, timeout).await.map_err(|error| self.explain(error))?;
+        let answer = self.request(&scan, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) = from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;
         let key =
             |name: &Vec<u8>| Some(decode_hash_tag(str::from_utf8(name).ok()?.strip_prefix(&names)?.strip_suffix(end)?));

@@ -96,7 +96,7 @@ impl Connection {
     /// Publishes an empty message, to find out whether scripts can notify waiting callers.
     pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Result<(), StoreError> {
         let publish = Command::new("PUBLISH").arg(&self.endpoint.channel()).arg("");
-        self.send(&publish, timeout).await.map(drop).map_err(|error| self.explain(error))
+        self.request(&publish, timeout).await.map(drop)
     }
 
     pub(crate) fn text(&self, value: &Value) -> Result<String, StoreError> {
@@ -123,18 +123,19 @@ impl Connection {
         StoreError::unanswered(format!("{} answered {answer:?}, which makes no sense here", self.address()))
     }
 
+    /// Sends a command, and explains its error.
+    pub(crate) async fn request(&self, command: &Command, timeout: Duration) -> Result<Value, StoreError> {
+        self.send(command, timeout).await.map_err(|error| self.explain(error))
+    }
+
     pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
         if self.asking {
-            return Box::pin(self.send_asking(command, timeout)).await;
+            let mut answers = Box::pin(self.send_all_asking(from_ref(command), timeout)).await?;
+            return answers.pop().unwrap_or(Ok(Value::Nil));
         }
         let answer = self.link.send(command, timeout).await;
         self.judge(answer.as_ref().err(), timeout);
         answer
-    }
-
-    async fn send_asking(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
-        let mut answers = self.send_all(from_ref(command), timeout).await?;
-        answers.pop().unwrap_or_else(|| Ok(Value::Nil))
     }
 
     pub(crate) async fn send_all(
