@@ -127,7 +127,7 @@ impl Server {
         }
         let bounded = |lock: &Lock<'_>| since(ready.sent, lock).timeout.max(lock.timeout / 8);
         let locks: Vec<_> = locks.iter().map(|lock| Lock { timeout: bounded(lock), ..*lock }).collect();
-        let released = self.run_all(|_| &RELEASE, &locks).await;
+        let released = self.run_all(&RELEASE, &locks).await;
         if released.iter().any(Result::is_err) {
             let text = format!("{unconfirmed}; whether it could be released again is not known");
             return Err(StoreError::unsettled(text));
@@ -155,15 +155,11 @@ impl Server {
     }
 
     /// Runs a script for each lock that answers with a number.
-    pub(crate) async fn run_all(
-        &self,
-        script: impl Fn(&Lock<'_>) -> &'static Script,
-        locks: &[Lock<'_>],
-    ) -> Vec<Result<i64, StoreError>> {
+    pub(crate) async fn run_all(&self, script: &'static Script, locks: &[Lock<'_>]) -> Vec<Result<i64, StoreError>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
-            Ok(connection) => connection.run_all(script, locks, begin).await,
+            Ok(connection) => connection.run_all(|_| script, locks, begin).await,
             Err(error) => vec![Err(error); locks.len()],
         }
     }

@@ -124,7 +124,7 @@ pub(super) async fn release(
         requests.iter().map(|Request { attempt, .. }| attempt.may_stand(place).then(|| attempt.probe(place))).collect();
     let standing: Vec<_> =
         requests.iter().zip(&probes).filter(|(_, probe)| probe.is_some()).map(|(one, _)| one.lock()).collect();
-    let mut answers = node.server.run_all(|_| &FREE, &standing).await.into_iter();
+    let mut answers = node.server.run_all(&FREE, &standing).await.into_iter();
     let answers = requests.iter().zip(probes).map(|(request, probe)| {
         let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else { return Ok(false) };
         question.answered(&answer);

@@ -18,7 +18,7 @@ impl Server {
 
     pub(super) async fn release_all(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let begin = Time::now();
-        let answers = self.run_all(|_| &RELEASE, locks).await;
+        let answers = self.run_all(&RELEASE, locks).await;
         for (index, released_one) in self.release_again(locks, answers, begin).await.into_iter().enumerate() {
             answer(index, released_one.map(released));
         }
@@ -57,7 +57,7 @@ impl Server {
         let locks: Vec<_> = locks.iter().map(|lock| since(begin, lock)).collect();
         let again = match locks.as_slice() {
             [lock] => vec![async { self.connection(lock.timeout).await?.release(lock).await }.await],
-            locks => self.run_all(|_| &RELEASE, locks).await,
+            locks => self.run_all(&RELEASE, locks).await,
         };
         let better = |(first, again): (Result<i64, _>, Result<i64, _>)| match (first, again) {
             (Err(_), Ok(1)) => Ok(1),
