@@ -96,7 +96,7 @@ impl Redlock {
         let ask = |place, node, ready| ask::acquire(place, node, (requests.clone(), earlier.clone()), ready);
         let mut round = Round::begin(&self.nodes, |_| true, ask);
         let mut attempts = Attempts::new(Count::new(self.nodes.len()));
-        while attempts.verdict() == Verdict::Open {
+        while attempts.count.verdict() == Verdict::Open {
             match round.next().await {
                 Some((node, answer)) => attempts.add(node, answer),
                 None if attempts.wants_more() && round.ask_deferred() => {}
@@ -104,12 +104,12 @@ impl Redlock {
             }
         }
         round.note_ready();
-        let outcome = if attempts.verdict() == Verdict::Yes {
+        let outcome = if attempts.count.verdict() == Verdict::Yes {
             // Nobody can tell whether others wait.
             let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
             self.raise(&requests, &attempts.minted).await.map(grant)
         } else {
-            round.deferred().iter().for_each(|node| attempts.not_asked(*node));
+            round.deferred.iter().for_each(|node| attempts.count.not_asked(*node));
             attempts.refusal(&self.nodes)
         };
         if let Ok(Acquired::Granted(grant)) = &outcome {

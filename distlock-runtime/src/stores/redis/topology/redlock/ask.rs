@@ -1,7 +1,6 @@
 //! What one server is asked. Each answer is noted before it is returned, so that it also counts if nobody waits for it any more.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 
@@ -34,7 +33,10 @@ pub(super) async fn acquire(
     (requests, earlier): (Requests, Arc<[Arc<Attempt>]>),
     ready: Ready,
 ) -> Result<Reply, StoreError> {
-    connected(&node, ready, timeout_of(&requests)).await?;
+    if !ready {
+        // Connecting may take as long as a command.
+        node.server.connect_within(timeout_of(&requests)).await.inspect_err(|error| node.fails(error))?;
+    }
     if !all_go(&requests, place, Attempt::asks) {
         return Err(StoreError::transient("the attempt was over before there was a connection"));
     }
@@ -162,12 +164,4 @@ pub(super) async fn renew(
         answer.map(|renewed| renewed == Renewed::Extended)
     });
     by_lock(locks, &requests, answers)
-}
-
-/// Waits for the server's connection for as long as a command may take.
-async fn connected(node: &Node, ready: Ready, timeout: Duration) -> Result<(), StoreError> {
-    if ready {
-        return Ok(());
-    }
-    node.server.connect_within(timeout).await.inspect_err(|error| node.fails(error))
 }

@@ -155,14 +155,9 @@ impl Question {
 impl Drop for Question {
     fn drop(&mut self) {
         let mut pending = self.node.pending.lock();
-        if let Some(at) = pending.iter().position(|pending| pending.runtime == self.runtime) {
-            let over = pending.get_mut(at).is_some_and(|pending| {
-                pending.open = pending.open.saturating_sub(1);
-                pending.open == 0
-            });
-            if over {
-                pending.swap_remove(at);
-            }
+        if let Some(own) = pending.iter_mut().find(|pending| pending.runtime == self.runtime) {
+            own.open = own.open.saturating_sub(1);
         }
+        pending.retain(|pending| pending.open > 0);
     }
 }

@@ -101,7 +101,7 @@ impl Count {
 
 /// The answers of the servers to an attempt to acquire.
 pub(super) struct Attempts {
-    count: Count,
+    pub(super) count: Count,
     /// The fencing tokens that servers have handed out.
     pub(super) minted: BTreeSet<FencingToken>,
     /// Who holds one of the locks on some server.
@@ -138,14 +138,6 @@ impl Attempts {
     /// granted.
     pub(super) fn wants_more(&self) -> bool {
         self.count.verdict() == Verdict::Open && self.count.no == 0
-    }
-
-    pub(super) fn verdict(&self) -> Verdict {
-        self.count.verdict()
-    }
-
-    pub(super) fn not_asked(&mut self, node: usize) {
-        self.count.not_asked(node);
     }
 
     /// Why the locks were not granted. Somebody else holds one, unless too many servers failed for that. If a key holds something else on a few

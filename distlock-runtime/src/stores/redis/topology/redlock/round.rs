@@ -20,7 +20,7 @@ pub(super) struct Round<A, T: Send + 'static> {
     /// Each answer comes with the place of its server. The futures are in boxes, because they are large and are moved around.
     pending: FuturesUnordered<Boxed<'static, (usize, T)>>,
     /// The servers that would keep the caller waiting. They are asked if the others can't decide.
-    deferred: Vec<usize>,
+    pub(super) deferred: Vec<usize>,
 }
 
 /// Whether the server has a connection already.
@@ -69,11 +69,6 @@ where
             let answer = (self.ask)(place, node.clone(), ready);
             self.pending.push(Box::pin(answer.map(move |answer| (place, answer))));
         }
-    }
-
-    /// The servers that were not asked.
-    pub(super) fn deferred(&self) -> &[usize] {
-        &self.deferred
     }
 
     /// The next answer, with the place of its server. Nothing when all have answered.
