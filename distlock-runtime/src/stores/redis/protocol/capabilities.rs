@@ -7,7 +7,7 @@ use super::value::Name;
 use crate::store::Lock;
 
 /// What a server can do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) struct Capabilities {
     deletes: Deletes,
     /// A Valkey may run without its module for Lua.
@@ -17,7 +17,7 @@ pub(crate) struct Capabilities {
 }
 
 /// How a server deletes a key that has a certain value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Deletes {
     /// By `DELIFEQ`.
     Valkey,

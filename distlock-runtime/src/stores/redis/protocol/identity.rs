@@ -16,8 +16,7 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn new() -> Identity {
-        let name = Uuid::new_v4().simple().encode_lower(&mut Uuid::encode_buffer()).to_owned();
-        Identity { name, highest_fence: AtomicU64::new(0) }
+        Identity { name: Uuid::new_v4().simple().to_string(), highest_fence: AtomicU64::new(0) }
     }
 
     pub(crate) fn saw(&self, token: Option<FencingToken>) {

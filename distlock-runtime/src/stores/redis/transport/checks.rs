@@ -24,7 +24,6 @@ const BY_INFO: [ServerCheck; 4] =
     [ServerCheck::Version, ServerCheck::Role, ServerCheck::Eviction, ServerCheck::Persistence];
 
 /// The checks of one store.
-#[derive(Debug, Default)]
 pub(crate) struct Checks {
     skipped: Vec<ServerCheck>,
     /// What was logged already, about any server.

@@ -9,7 +9,7 @@ use crate::stores::redis::protocol::address::{Address, text};
 use crate::stores::redis::topology::part::SLOTS;
 
 /// What one node says.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct View {
     pub(super) claims: Vec<Claim>,
     /// All nodes that it knows, also those without slots.
@@ -19,7 +19,7 @@ pub(super) struct View {
 }
 
 /// The slots that a node has, as another node says.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 pub(super) struct Claim {
     pub(super) address: Address,
     /// Each failover and each slot that is moved raises it. If two nodes claim a slot, the one with the higher epoch has it.
@@ -109,12 +109,11 @@ fn range(text: &str) -> Option<(u16, u16)> {
 }
 
 /// The node of each slot, as far as it is known.
-#[derive(Debug)]
 pub(super) struct Map {
     owners: Vec<Option<Owner>>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone)]
 struct Owner {
     address: Arc<Address>,
     epoch: u64,

@@ -28,7 +28,6 @@ struct Placement {
 ///
 /// Only one request at a time sets the value on a server, unless it is repeated because its connection was closed. And none does once the
 /// value is being taken back. So when it was deleted on a server, nothing can set it there again.
-#[derive(Debug)]
 pub(super) struct Attempt {
     /// The token in the value: that of the lock, with a number behind it from the second attempt on.
     pub(super) token: String,
@@ -44,7 +43,7 @@ pub(super) struct Attempt {
 }
 
 /// What is known about a value on one server.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 struct Vote {
     /// The value is there, or may get there.
     stands: bool,

@@ -6,7 +6,7 @@ use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
 
 /// What a sentinel says.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) enum Vote {
     /// The primary, and the epoch of the failover that promoted it. A later failover has a higher epoch.
     For(Address, u64),
@@ -16,7 +16,6 @@ pub(super) enum Vote {
 }
 
 /// What came of asking a server for its role.
-#[derive(Debug)]
 enum Met<C> {
     NotYet,
     /// It calls itself a primary, over this connection.
@@ -32,7 +31,6 @@ pub(super) struct PrimaryElection<C> {
 }
 
 /// The primary that was found before.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Predecessor {
     pub(super) epoch: u64,
     /// Whether it was found before these sentinels were asked. If not, their answers may be older.
