@@ -17,6 +17,7 @@ mod managed;
 mod tests;
 
 use std::any::Any;
+use std::ops::Deref;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,6 +54,7 @@ pub async fn check(store: Arc<dyn Store>) {
     store.connect().await.unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
     let attended = store.clone();
     let background = tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });
+    let store = Tested(store);
     let rules = [
         exclusive::rules(&store),
         fencing::rules(&store),
@@ -106,39 +108,139 @@ fn lock(key: &'static str, owner: &'static str) -> Lock<'static> {
     Lock { owner, ..Lock::new(key, token, LONG) }
 }
 
-/// Whether the store has locks of a mode.
-fn has(store: &Arc<dyn Store>, mode: LockMode) -> bool {
-    store.check(&Lock { mode, ..lock("conformance", "anna") }).is_ok()
-}
+/// The store under test. Each method below sends a request, and panics unless the answer is the one that its name says.
+#[derive(Clone)]
+struct Tested(Arc<dyn Store>);
 
-async fn acquire(store: &Arc<dyn Store>, locks: &[Lock<'_>]) -> Acquired {
-    let answer = timeout(PATIENCE, store.acquire(locks)).await;
-    let answer = answer.unwrap_or_else(|_| panic!("`acquire` must answer at once, also if `{}` is held", locks[0].key));
-    answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
-}
+impl Deref for Tested {
+    type Target = dyn Store;
 
-async fn granted(store: &Arc<dyn Store>, lock: Lock<'_>) -> Grant {
-    let Lock { key, owner, mode, .. } = lock;
-    let option = if mode.is_shared() || lock.fenced { ", or refuse this option in `check`" } else { "" };
-    match acquire(store, &[lock]).await {
-        Acquired::Granted(grant) => grant,
-        Acquired::Refused(Refusal { holder, .. }) => {
-            panic!(
-                "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
-            )
-        }
-        Acquired::Done(result) => not_done(key, &result),
+    fn deref(&self) -> &dyn Store {
+        &*self.0
     }
 }
 
-async fn refused(store: &Arc<dyn Store>, lock: Lock<'_>) -> Refusal {
-    let Lock { key, owner, mode, .. } = lock;
-    match acquire(store, &[lock]).await {
-        Acquired::Refused(refusal) => refusal,
-        Acquired::Granted(_) => {
-            panic!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it")
+impl Tested {
+    /// Whether the store has locks of a mode.
+    fn has(&self, mode: LockMode) -> bool {
+        self.check(&Lock { mode, ..lock("conformance", "anna") }).is_ok()
+    }
+
+    async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
+        let answer = timeout(PATIENCE, self.acquire(locks)).await;
+        let answer =
+            answer.unwrap_or_else(|_| panic!("`acquire` must answer at once, also if `{}` is held", locks[0].key));
+        answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
+    }
+
+    async fn granted(&self, lock: Lock<'_>) -> Grant {
+        let Lock { key, owner, mode, .. } = lock;
+        let option = if mode.is_shared() || lock.fenced { ", or refuse this option in `check`" } else { "" };
+        match self.ask(&[lock]).await {
+            Acquired::Granted(grant) => grant,
+            Acquired::Refused(Refusal { holder, .. }) => {
+                panic!(
+                    "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
+                )
+            }
+            Acquired::Done(result) => not_done(key, &result),
         }
-        Acquired::Done(result) => not_done(key, &result),
+    }
+
+    async fn refused(&self, lock: Lock<'_>) -> Refusal {
+        let Lock { key, owner, mode, .. } = lock;
+        match self.ask(&[lock]).await {
+            Acquired::Refused(refusal) => refusal,
+            Acquired::Granted(_) => {
+                panic!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it")
+            }
+            Acquired::Done(result) => not_done(key, &result),
+        }
+    }
+
+    /// Asks until all locks are granted. What a refused attempt has left is released first, as distlock does it.
+    async fn granted_in_the_end(&self, locks: &[Lock<'_>]) -> Grant {
+        let begun = Instant::now();
+        loop {
+            let Refusal { index, holder, unsettled, .. } = match self.ask(locks).await {
+                Acquired::Granted(grant) => return grant,
+                Acquired::Refused(refusal) => refusal,
+                Acquired::Done(result) => not_done(locks[0].key, &result),
+            };
+            let key = locks[index].key;
+            assert!(
+                begun.elapsed() < PATIENCE,
+                "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
+            );
+            if unsettled {
+                self.release(locks, &|_, _| ()).await;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Checks that nobody holds a lock, by acquiring it alone.
+    async fn free(&self, key: &'static str) {
+        let last = lock(key, "last");
+        self.granted_in_the_end(&[last]).await;
+        self.released(last).await;
+    }
+
+    /// Renews a lock that is held.
+    async fn renewed(&self, lock: Lock<'_>) {
+        self.renew_all(&[lock], &[true]).await;
+    }
+
+    /// Renews a lock that isn't held.
+    async fn not_renewed(&self, lock: Lock<'_>) {
+        self.renew_all(&[lock], &[false]).await;
+    }
+
+    /// Releases a lock that is held.
+    async fn released(&self, lock: Lock<'_>) {
+        self.release_all(&[lock], &[true]).await;
+    }
+
+    /// Releases a lock that isn't held.
+    async fn not_released(&self, lock: Lock<'_>) {
+        self.release_all(&[lock], &[false]).await;
+    }
+
+    /// Renews locks, and checks for each whether it was held.
+    async fn renew_all(&self, locks: &[Lock<'_>], held: &[bool]) {
+        let answers = Answers::new(locks);
+        self.renew(locks, &|index, answer| answers.add(index, answer.map(|renewed| renewed == Renewed::Extended)))
+            .await;
+        answers.check("renew", ["Lost", "Extended"], held);
+    }
+
+    /// Releases locks, and checks for each whether it was held.
+    async fn release_all(&self, locks: &[Lock<'_>], held: &[bool]) {
+        let (answers, is_settled) = (Answers::new(locks), AtomicBool::new(true));
+        let answer = |index, answer: Result<Released, StoreError>| {
+            is_settled.fetch_and(!matches!(answer, Ok(Released { held: true, settled: false })), Ordering::Relaxed);
+            answers.add(index, answer.map(|released| released.held));
+        };
+        self.release(locks, &answer).await;
+        answers.check("release", ["held: false", "held: true"], held);
+        if !is_settled.into_inner() {
+            self.settle(&locks.iter().map(|lock| Lock { save: None, ..*lock }).collect::<Vec<_>>()).await;
+        }
+    }
+
+    /// Repeats a release until it is settled, as distlock does. A store that can't tell never says so.
+    async fn settle(&self, locks: &[Lock<'_>]) {
+        for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
+            let is_settled = AtomicBool::new(true);
+            let answer = |_, answer| {
+                is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed);
+            };
+            self.release(locks, &answer).await;
+            if is_settled.into_inner() {
+                return;
+            }
+            sleep(Duration::from_millis(pause)).await;
+        }
     }
 }
 
@@ -147,90 +249,6 @@ fn not_done(key: &str, result: &str) -> ! {
     panic!(
         "`acquire` answered `{key}` with the result `{result}`; only an idempotent lock has one, until its time is over"
     )
-}
-
-/// Asks until all locks are granted. What a refused attempt has left is released first, as distlock does it.
-async fn granted_in_the_end(store: &Arc<dyn Store>, locks: &[Lock<'_>]) -> Grant {
-    let begun = Instant::now();
-    loop {
-        let Refusal { index, holder, unsettled, .. } = match acquire(store, locks).await {
-            Acquired::Granted(grant) => return grant,
-            Acquired::Refused(refusal) => refusal,
-            Acquired::Done(result) => not_done(locks[0].key, &result),
-        };
-        let key = locks[index].key;
-        assert!(
-            begun.elapsed() < PATIENCE,
-            "`{key}` must be free by now, but `acquire` answers that {holder} holds it"
-        );
-        if unsettled {
-            store.release(locks, &|_, _| ()).await;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-}
-
-/// Checks that nobody holds a lock, by acquiring it alone.
-async fn free(store: &Arc<dyn Store>, key: &'static str) {
-    let last = lock(key, "last");
-    granted_in_the_end(store, &[last]).await;
-    released(store, last).await;
-}
-
-/// Renews a lock that is held.
-async fn renewed(store: &Arc<dyn Store>, lock: Lock<'_>) {
-    renew_all(store, &[lock], &[true]).await;
-}
-
-/// Renews a lock that isn't held.
-async fn not_renewed(store: &Arc<dyn Store>, lock: Lock<'_>) {
-    renew_all(store, &[lock], &[false]).await;
-}
-
-/// Releases a lock that is held.
-async fn released(store: &Arc<dyn Store>, lock: Lock<'_>) {
-    release_all(store, &[lock], &[true]).await;
-}
-
-/// Releases a lock that isn't held.
-async fn not_released(store: &Arc<dyn Store>, lock: Lock<'_>) {
-    release_all(store, &[lock], &[false]).await;
-}
-
-/// Renews locks, and checks for each whether it was held.
-async fn renew_all(store: &Arc<dyn Store>, locks: &[Lock<'_>], held: &[bool]) {
-    let answers = Answers::new(locks);
-    store.renew(locks, &|index, answer| answers.add(index, answer.map(|renewed| renewed == Renewed::Extended))).await;
-    answers.check("renew", ["Lost", "Extended"], held);
-}
-
-/// Releases locks, and checks for each whether it was held.
-async fn release_all(store: &Arc<dyn Store>, locks: &[Lock<'_>], held: &[bool]) {
-    let (answers, is_settled) = (Answers::new(locks), AtomicBool::new(true));
-    let answer = |index, answer: Result<Released, StoreError>| {
-        is_settled.fetch_and(!matches!(answer, Ok(Released { held: true, settled: false })), Ordering::Relaxed);
-        answers.add(index, answer.map(|released| released.held));
-    };
-    store.release(locks, &answer).await;
-    answers.check("release", ["held: false", "held: true"], held);
-    if !is_settled.into_inner() {
-        settle(store, &locks.iter().map(|lock| Lock { save: None, ..*lock }).collect::<Vec<_>>()).await;
-    }
-}
-
-/// Repeats a release until it is settled, as distlock does. A store that can't tell never says so.
-async fn settle(store: &Arc<dyn Store>, locks: &[Lock<'_>]) {
-    for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
-        let is_settled = AtomicBool::new(true);
-        let answer = |_, answer| {
-            is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed);
-        };
-        store.release(locks, &answer).await;
-        if is_settled.into_inner() {
-            return;
-        }
-        sleep(Duration::from_millis(pause)).await;
-    }
 }
 
 /// Whether each of several locks was held, as the store says.

@@ -1,13 +1,11 @@
 //! The rules for fencing tokens.
 
-use std::sync::Arc;
-
 use super::operator::implemented;
-use super::{Rule, free, granted, granted_in_the_end, lock, release_all, released, rules};
+use super::{Rule, Tested, lock, rules};
 use crate::FencingToken;
-use crate::store::{Grant, Lock, Store};
+use crate::store::{Grant, Lock};
 
-pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
+pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.check(&fenced("conformance", "anna")).is_err() {
         return Vec::new();
     }
@@ -31,45 +29,45 @@ fn token(grant: Grant, last: u64) -> u64 {
     token
 }
 
-async fn tokens_of_a_lock_rise(store: Arc<dyn Store>) {
+async fn tokens_of_a_lock_rise(store: Tested) {
     let mut last = 0;
     for owner in ["anna", "ben"] {
         let lock = fenced("conformance:fencing", owner);
         // An answer may be lost, so that the caller asks again.
         for _ in 0..2 {
-            last = token(granted(&store, lock).await, last);
+            last = token(store.granted(lock).await, last);
         }
-        released(&store, lock).await;
+        store.released(lock).await;
     }
 }
 
-async fn the_token_of_several_locks_is_above_those_of_each(store: Arc<dyn Store>) {
+async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
     let keys = ["conformance:fencing:1", "conformance:fencing:2"];
     let mut last = 0;
     for key in keys {
         // This lock is ahead of the other one.
         for _ in 0..3 {
             let lock = fenced(key, "ben");
-            last = last.max(token(granted(&store, lock).await, 0));
-            released(&store, lock).await;
+            last = last.max(token(store.granted(lock).await, 0));
+            store.released(lock).await;
         }
         let first = fenced(keys[0], "anna");
         let both = keys.map(|key| Lock { key, ..first });
-        last = token(granted_in_the_end(&store, &both).await, last);
-        release_all(&store, &both, &[true; 2]).await;
+        last = token(store.granted_in_the_end(&both).await, last);
+        store.release_all(&both, &[true; 2]).await;
     }
 }
 
-async fn only_a_holder_gets_a_later_token(store: Arc<dyn Store>) {
+async fn only_a_holder_gets_a_later_token(store: Tested) {
     let held = fenced("conformance:fencing:later", "anna");
-    let first = token(granted(&store, held).await, 0);
+    let first = token(store.granted(held).await, 0);
     if let Some(later) = implemented("fencing_token", store.fencing_token(held).await) {
         let is_higher = later.is_some_and(|later| later.get() > first);
         assert!(is_higher, "`fencing_token` must give the holder a token above {first}, and not {later:?}");
     }
     let has_none = async |lock| implemented("fencing_token", store.fencing_token(lock).await).flatten().is_none();
     assert!(has_none(fenced(held.key, "ben")).await, "`fencing_token` must return `None` if another holds the lock");
-    released(&store, held).await;
+    store.released(held).await;
     assert!(has_none(held).await, "`fencing_token` must return `None` after the release");
-    free(&store, held.key).await;
+    store.free(held.key).await;
 }

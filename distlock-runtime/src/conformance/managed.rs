@@ -8,13 +8,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::{LONG, PATIENCE, Rule, SHORT, free, has, released, rules};
-use crate::store::{Lock, LockMode, Store};
+use super::{LONG, PATIENCE, Rule, SHORT, Tested, rules};
+use crate::store::{Lock, LockMode};
 use crate::{LockError, LockGuard, LockManager, LockRequest, LostReason, Mode};
 
 const OWNER: &str = "conformance";
 
-pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
+pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     let mut rules = rules!(
         store,
         a_call_gets_a_free_lock_and_no_other,
@@ -25,7 +25,7 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
         max_hold_stops_the_function,
         a_shutdown_frees_all_locks,
     );
-    if has(store, LockMode::Read) {
+    if store.has(LockMode::Read) {
         rules.extend(rules!(
             store,
             readers_exclude_writers_until_all_have_released_the_lock,
@@ -33,15 +33,15 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
             a_read_lock_becomes_no_write_lock,
         ));
     }
-    if has(store, LockMode::Permits(1)) {
+    if store.has(LockMode::Permits(1)) {
         rules.extend(rules!(store, a_call_gets_a_free_permit_and_no_other, a_shutdown_frees_permits));
     }
     rules
 }
 
-async fn manager(store: Arc<dyn Store>) -> LockManager {
+async fn manager(store: &Tested) -> LockManager {
     LockManager::builder()
-        .store(store)
+        .store(store.0.clone())
         .owner(OWNER)
         .command_timeout(SHORT)
         .build()
@@ -74,8 +74,8 @@ fn is_lost(result: Result<(), LockError>, expected: LostReason) {
     }
 }
 
-async fn a_call_gets_a_free_lock_and_no_other(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store).await, "conformance:managed");
+async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:managed");
     let guard = acquired(locks.lock(key)).await;
     match locks.lock(key).retry(1).acquire().await {
         Err(LockError::Busy { holder, attempts, .. }) => {
@@ -87,17 +87,17 @@ async fn a_call_gets_a_free_lock_and_no_other(store: Arc<dyn Store>) {
     freed(acquired(locks.lock(key)).await).await;
 }
 
-async fn a_dropped_guard_frees_its_lock(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store).await, "conformance:dropped");
+async fn a_dropped_guard_frees_its_lock(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:dropped");
     drop(acquired(locks.lock(key)).await);
     // The attempts take much less time than the lease, and much more than a release.
     freed(acquired(locks.lock(key).retry(100)).await).await;
 }
 
-async fn a_lock_is_renewed_while_it_is_held(store: Arc<dyn Store>) {
-    let locks = manager(store.clone()).await;
+async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
+    let locks = manager(&store).await;
     let modes = [(Mode::Exclusive, "conformance:kept"), (Mode::Read, "conformance:kept:read")];
-    let count = if has(&store, LockMode::Read) { 2 } else { 1 };
+    let count = if store.has(LockMode::Read) { 2 } else { 1 };
     let mut guards = Vec::new();
     for (mode, key) in modes.into_iter().take(count) {
         guards.push(acquired(locks.lock(key).mode(mode).ttl(SHORT)).await);
@@ -111,27 +111,27 @@ async fn a_lock_is_renewed_while_it_is_held(store: Arc<dyn Store>) {
     }
 }
 
-async fn a_lock_that_is_not_renewed_stops_its_function(store: Arc<dyn Store>) {
-    let request = manager(store).await.lock("conformance:not-renewed").ttl(SHORT).watchdog(false);
+async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
+    let request = manager(&store).await.lock("conformance:not-renewed").ttl(SHORT).watchdog(false);
     is_lost(request.run(endless()).await, LostReason::Expired);
 }
 
-async fn a_deleted_lock_is_noticed(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store.clone()).await, "conformance:deleted");
+async fn a_deleted_lock_is_noticed(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:deleted");
     let guard = acquired(locks.lock(key).ttl(SHORT)).await;
     let token = guard.lease().token().to_string();
-    released(&store, Lock { owner: OWNER, ..Lock::new(key, &token, SHORT) }).await;
+    store.released(Lock { owner: OWNER, ..Lock::new(key, &token, SHORT) }).await;
     let lost = timeout(PATIENCE, guard.lease().lost()).await.expect("a renewal notices that the lock is gone");
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
 }
 
-async fn max_hold_stops_the_function(store: Arc<dyn Store>) {
-    let request = manager(store).await.lock("conformance:max-hold").ttl(SHORT).max_hold(SHORT * 2);
+async fn max_hold_stops_the_function(store: Tested) {
+    let request = manager(&store).await.lock("conformance:max-hold").ttl(SHORT).max_hold(SHORT * 2);
     is_lost(request.run(endless()).await, LostReason::HeldTooLong);
 }
 
-async fn a_shutdown_frees_all_locks(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store.clone()).await, "conformance:shutdown");
+async fn a_shutdown_frees_all_locks(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:shutdown");
     let started = Arc::new(Notify::new());
     let starts = started.clone();
     let call = tokio::spawn(locks.lock(key).run(async move {
@@ -141,13 +141,13 @@ async fn a_shutdown_frees_all_locks(store: Arc<dyn Store>) {
     started.notified().await;
     locks.shutdown(Duration::ZERO).await;
     is_lost(call.await.expect("the call ends"), LostReason::Shutdown);
-    free(&store, key).await;
+    store.free(key).await;
     let refused = locks.lock(key).acquire().await;
     assert!(matches!(refused, Err(LockError::ShuttingDown)), "a closed lock manager refuses calls");
 }
 
-async fn readers_exclude_writers_until_all_have_released_the_lock(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store).await, "conformance:managed:readers");
+async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:managed:readers");
     let reader = || locks.lock(key).mode(Mode::Read);
     let (one, other) = (acquired(reader()).await, acquired(reader()).await);
     match locks.lock(key).mode(Mode::Write).acquire().await {
@@ -167,13 +167,13 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Arc<dyn
     freed(writer).await;
 }
 
-async fn a_lost_read_lock_stops_no_other_reader(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store.clone()).await, "conformance:deleted:read");
+async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:deleted:read");
     let reader = || locks.lock(key).mode(Mode::Read).ttl(SHORT);
     let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
     let token = deleted.lease().token().to_string();
     let share = Lock { mode: LockMode::Read, owner: OWNER, ..Lock::new(key, &token, SHORT) };
-    released(&store, share).await;
+    store.released(share).await;
     let lost = timeout(PATIENCE, deleted.lease().lost()).await.expect("a renewal notices that the lock is gone");
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
     is_lost(reader().watchdog(false).run(endless()).await, LostReason::Expired);
@@ -181,8 +181,8 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Arc<dyn Store>) {
     freed(kept).await;
 }
 
-async fn a_read_lock_becomes_no_write_lock(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store).await, "conformance:upgrade");
+async fn a_read_lock_becomes_no_write_lock(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:upgrade");
     let steps = AtomicUsize::new(0);
     let step = || async {
         steps.fetch_add(1, Ordering::Relaxed);
@@ -200,8 +200,8 @@ async fn a_read_lock_becomes_no_write_lock(store: Arc<dyn Store>) {
     assert_eq!(steps.load(Ordering::Relaxed), 2, "the readers ran, and the writer did not");
 }
 
-async fn a_call_gets_a_free_permit_and_no_other(store: Arc<dyn Store>) {
-    let (locks, key) = (manager(store).await, "conformance:managed:permits");
+async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
+    let (locks, key) = (manager(&store).await, "conformance:managed:permits");
     let permit = || locks.lock(key).permits(2).ttl(SHORT);
     let (one, other) = (acquired(permit()).await, acquired(permit()).await);
     // Two leases pass.
@@ -213,8 +213,8 @@ async fn a_call_gets_a_free_permit_and_no_other(store: Arc<dyn Store>) {
     freed(other).await;
 }
 
-async fn a_shutdown_frees_permits(store: Arc<dyn Store>) {
-    let (locks, closing) = (manager(store.clone()).await, manager(store).await);
+async fn a_shutdown_frees_permits(store: Tested) {
+    let (locks, closing) = (manager(&store).await, manager(&store).await);
     let permit = |locks: &LockManager| locks.lock("conformance:shutdown:permits").permits(3);
     let kept = acquired(permit(&locks)).await;
     let guards = [acquired(permit(&closing)).await, acquired(permit(&closing)).await];

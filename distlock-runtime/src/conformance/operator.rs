@@ -1,15 +1,13 @@
 //! The rules for the methods that a store may leave out. Each is checked only if the store implements it.
 
-use std::sync::Arc;
-
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, free, granted, lock, not_released, refused, released, rules};
-use crate::store::{Cause, Lock, Store, StoreError};
+use super::{PATIENCE, Rule, Tested, lock, rules};
+use crate::store::{Cause, Lock, StoreError};
 use crate::sync::Mutex;
 
-pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
+pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules!(
         store,
         a_ping_takes_no_lock,
@@ -29,46 +27,46 @@ pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Opt
     }
 }
 
-async fn a_ping_takes_no_lock(store: Arc<dyn Store>) {
+async fn a_ping_takes_no_lock(store: Tested) {
     let probe = Lock { timeout: PATIENCE, ..lock("conformance:ping", "anna") };
     implemented("ping", store.ping(probe).await);
     assert!(store.shard(probe.key).is_none_or(|shard| shard.max_in_flight > 0), "a shard must allow a request");
-    not_released(&store, probe).await;
-    free(&store, probe.key).await;
+    store.not_released(probe).await;
+    store.free(probe.key).await;
 }
 
-async fn status_names_the_holder(store: Arc<dyn Store>) {
+async fn status_names_the_holder(store: Tested) {
     let held = Lock { timeout: PATIENCE, ..lock("conformance:status", "anna") };
     let owners = async || {
         let status = implemented("status", store.status(Lock { token: "", ..held }).await)?;
         Some(status.holders.into_iter().map(|holder| holder.owner).collect::<Vec<_>>())
     };
-    granted(&store, held).await;
+    store.granted(held).await;
     assert!(owners().await.is_none_or(|owners| owners == ["anna"]), "`status` must name the one holder");
-    released(&store, held).await;
+    store.released(held).await;
     assert!(owners().await.is_none_or(|owners| owners.is_empty()), "`status` must name no holder of a free lock");
 }
 
-async fn a_list_has_the_held_locks(store: Arc<dyn Store>) {
+async fn a_list_has_the_held_locks(store: Tested) {
     let locks = ["conformance:list:held", "conformance:list:free", "conformance:other"].map(|key| lock(key, "anna"));
     for lock in locks {
-        granted(&store, lock).await;
+        store.granted(lock).await;
     }
-    released(&store, locks[1]).await;
+    store.released(locks[1]).await;
     if let Some(listed) = implemented("list", store.list("conformance:list:", PATIENCE).try_concat().await) {
         let keys: Vec<_> = listed.iter().map(|status| status.key.as_str()).collect();
         assert_eq!(keys, [locks[0].key], "`list` must have each held lock with the prefix once, and no other");
     }
-    released(&store, locks[0]).await;
-    released(&store, locks[2]).await;
+    store.released(locks[0]).await;
+    store.released(locks[2]).await;
 }
 
-async fn a_revoked_lock_stays_held(store: Arc<dyn Store>) {
+async fn a_revoked_lock_stays_held(store: Tested) {
     let held = Lock { timeout: PATIENCE, ..lock("conformance:revoke", "anna") };
-    granted(&store, held).await;
+    store.granted(held).await;
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
-        refused(&store, lock(held.key, "ben")).await;
+        store.refused(lock(held.key, "ben")).await;
         let is_revoked = Mutex::new(false);
         let answer = |_, answer: Result<_, StoreError>| {
             *is_revoked.lock() = answer.is_err_and(|error| error.is_revoked());
@@ -77,17 +75,17 @@ async fn a_revoked_lock_stays_held(store: Arc<dyn Store>) {
         let is_revoked = is_revoked.into_inner();
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
     }
-    released(&store, held).await;
+    store.released(held).await;
 }
 
-async fn a_migration_and_a_diagnosis_keep_locks(store: Arc<dyn Store>) {
+async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
     let held = lock("conformance:migrate", "anna");
-    granted(&store, held).await;
+    store.granted(held).await;
     // The store's user may lack the right to migrate.
     if store.migrate().await.is_ok() {
         store.migrate().await.unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
     timeout(PATIENCE, store.diagnose(PATIENCE / 10)).await.expect("`diagnose` must keep to its timeout");
-    refused(&store, lock(held.key, "ben")).await;
-    released(&store, held).await;
+    store.refused(lock(held.key, "ben")).await;
+    store.released(held).await;
 }

@@ -1,17 +1,16 @@
 //! The rules for the saved results of idempotent calls.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{PATIENCE, Rule, acquire, granted, lock, not_released, not_renewed, refused, released, renewed, rules};
-use crate::store::{Acquired, Lock, Save, Store};
+use super::{PATIENCE, Rule, Tested, lock, rules};
+use crate::store::{Acquired, Lock, Save};
 
 const ONE: Save<'static> = Save { result: r#"{"result":"one"}"#, keep: Duration::from_secs(60), late: false };
 const OTHER: Save<'static> = Save { result: r#"{"result":"other"}"#, ..ONE };
 
-pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
+pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.check(&idempotent("conformance", "anna")).is_err() {
         return Vec::new();
     }
@@ -37,10 +36,10 @@ fn idempotent(key: &'static str, owner: &'static str) -> Lock<'static> {
 }
 
 /// The saved result of a key, and nothing if the lock is granted instead.
-async fn result(store: &Arc<dyn Store>, key: &'static str) -> Option<String> {
+async fn result(store: &Tested, key: &'static str) -> Option<String> {
     let last = idempotent(key, "last");
     let known = store.result(last).await.expect("`result` returns what is saved");
-    match acquire(store, &[last]).await {
+    match store.ask(&[last]).await {
         Acquired::Done(result) => {
             assert!(
                 known.is_none_or(|known| known == result),
@@ -49,7 +48,7 @@ async fn result(store: &Arc<dyn Store>, key: &'static str) -> Option<String> {
             Some(result)
         }
         Acquired::Granted(_) => {
-            released(store, last).await;
+            store.released(last).await;
             let known = store.result(last).await.expect("`result` returns what is saved");
             assert_eq!(known, None, "`{key}` has no result");
             None
@@ -58,93 +57,93 @@ async fn result(store: &Arc<dyn Store>, key: &'static str) -> Option<String> {
     }
 }
 
-async fn forgotten(store: &Arc<dyn Store>, key: &'static str) {
+async fn forgotten(store: &Tested, key: &'static str) {
     let forget = || async { store.forget(lock(key, "last")).await.expect("`forget` removes a result") };
     assert!(forget().await, "`forget` must say that `{key}` had a result");
     assert!(!forget().await, "`forget` must remove the result of `{key}`");
     assert_eq!(result(store, key).await, None, "the result of `{key}` was forgotten");
 }
 
-async fn a_release_saves_the_result(store: Arc<dyn Store>) {
+async fn a_release_saves_the_result(store: Tested) {
     let key = "conformance:result";
     let anna = idempotent(key, "anna");
-    granted(&store, anna).await;
-    released(&store, Lock { save: Some(ONE), ..anna }).await;
+    store.granted(anna).await;
+    store.released(Lock { save: Some(ONE), ..anna }).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result), "`release` must save the result of `{key}`");
     // A call that isn't idempotent gets the lock.
     let ben = lock(key, "ben");
-    granted(&store, ben).await;
-    released(&store, ben).await;
+    store.granted(ben).await;
+    store.released(ben).await;
     forgotten(&store, key).await;
 }
 
-async fn a_result_is_found_whoever_holds_the_lock(store: Arc<dyn Store>) {
+async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
     let key = "conformance:result-of-held";
     let (anna, ben) = (idempotent(key, "anna"), lock(key, "ben"));
-    granted(&store, anna).await;
-    refused(&store, idempotent(key, "cara")).await;
-    released(&store, Lock { save: Some(ONE), ..anna }).await;
-    granted(&store, ben).await;
+    store.granted(anna).await;
+    store.refused(idempotent(key, "cara")).await;
+    store.released(Lock { save: Some(ONE), ..anna }).await;
+    store.granted(ben).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result));
-    renewed(&store, ben).await;
-    released(&store, ben).await;
+    store.renewed(ben).await;
+    store.released(ben).await;
     forgotten(&store, key).await;
 }
 
-async fn only_the_holder_saves_a_result(store: Arc<dyn Store>) {
+async fn only_the_holder_saves_a_result(store: Tested) {
     let key = "conformance:result-of-lost";
     let (anna, ben) = (idempotent(key, "anna"), idempotent(key, "ben"));
-    granted(&store, ben).await;
-    not_released(&store, Lock { save: Some(ONE), ..anna }).await;
-    not_renewed(&store, Lock { save: Some(ONE), ..anna }).await;
-    released(&store, ben).await;
+    store.granted(ben).await;
+    store.not_released(Lock { save: Some(ONE), ..anna }).await;
+    store.not_renewed(Lock { save: Some(ONE), ..anna }).await;
+    store.released(ben).await;
     assert_eq!(result(&store, key).await, None, "anna doesn't hold `{key}`, so her result must not be saved");
 }
 
-async fn a_repeated_release_knows_its_result(store: Arc<dyn Store>) {
+async fn a_repeated_release_knows_its_result(store: Tested) {
     let key = "conformance:result-again";
     let anna = Lock { save: Some(ONE), ..idempotent(key, "anna") };
-    granted(&store, anna).await;
+    store.granted(anna).await;
     // The answer to the first one may be lost.
     for _ in 0..2 {
-        released(&store, anna).await;
+        store.released(anna).await;
     }
-    renewed(&store, anna).await;
-    not_released(&store, Lock { save: Some(OTHER), ..anna }).await;
+    store.renewed(anna).await;
+    store.not_released(Lock { save: Some(OTHER), ..anna }).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result));
     forgotten(&store, key).await;
 }
 
-async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Arc<dyn Store>) {
+async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
     let key = "conformance:result-of-renewal";
     let anna = idempotent(key, "anna");
-    granted(&store, anna).await;
-    renewed(&store, Lock { save: Some(ONE), ..anna }).await;
-    refused(&store, lock(key, "ben")).await;
+    store.granted(anna).await;
+    store.renewed(Lock { save: Some(ONE), ..anna }).await;
+    store.refused(lock(key, "ben")).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result), "`renew` must save the result of `{key}`");
-    released(&store, anna).await;
+    store.released(anna).await;
     forgotten(&store, key).await;
 }
 
-async fn a_late_result_is_saved_unless_somebody_came_first(store: Arc<dyn Store>) {
+async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
     let key = "conformance:late-result";
     let (anna, ben) = (idempotent(key, "anna"), idempotent(key, "ben"));
     let late = |save, lock| Lock { save: Some(Save { late: true, ..save }), ..lock };
-    granted(&store, ben).await;
-    not_renewed(&store, late(ONE, anna)).await;
-    released(&store, ben).await;
+    store.granted(ben).await;
+    store.not_renewed(late(ONE, anna)).await;
+    store.released(ben).await;
     assert_eq!(result(&store, key).await, None, "ben had `{key}`, so anna's result comes too late");
-    renewed(&store, late(ONE, anna)).await;
-    not_renewed(&store, late(OTHER, ben)).await;
+    store.renewed(late(ONE, anna)).await;
+    store.not_renewed(late(OTHER, ben)).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result), "nobody had `{key}`, nor has it another result");
     forgotten(&store, key).await;
 }
 
-async fn a_result_is_kept_for_its_time(store: Arc<dyn Store>) {
+async fn a_result_is_kept_for_its_time(store: Tested) {
     let key = "conformance:result-for-a-second";
     let anna = idempotent(key, "anna");
-    granted(&store, anna).await;
-    released(&store, Lock { save: Some(Save { keep: Duration::from_secs(1), ..ONE }), ..anna }).await;
+    store.granted(anna).await;
+    store.released(Lock { save: Some(Save { keep: Duration::from_secs(1), ..ONE }), ..anna }).await;
     let ended = async {
         while result(&store, key).await.is_some() {
             sleep(Duration::from_millis(50)).await;
@@ -153,26 +152,26 @@ async fn a_result_is_kept_for_its_time(store: Arc<dyn Store>) {
     assert!(timeout(PATIENCE, ended).await.is_ok(), "the result of `{key}` must end after a second");
 }
 
-async fn the_result_of_one_of_several_keys_is_found(store: Arc<dyn Store>) {
+async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
     let keys = ["conformance:results:1", "conformance:results:2"];
     let first = idempotent(keys[0], "anna");
     let ben = lock(keys[0], "ben");
-    granted(&store, first).await;
-    released(&store, Lock { save: Some(ONE), ..first }).await;
-    granted(&store, ben).await;
+    store.granted(first).await;
+    store.released(Lock { save: Some(ONE), ..first }).await;
+    store.granted(ben).await;
     let both = [Lock { idempotent: false, key: keys[1], ..first }, first];
-    let answer = acquire(&store, &both).await;
+    let answer = store.ask(&both).await;
     assert_eq!(answer, Acquired::Done(ONE.result.to_owned()), "`{}` has a result", keys[0]);
     // What was acquired on the way is released by the store, or by distlock.
     store.release(&both, &|_, _| ()).await;
-    released(&store, ben).await;
+    store.released(ben).await;
     forgotten(&store, keys[0]).await;
 }
 
-async fn waiting_callers_get_the_result(store: Arc<dyn Store>) {
+async fn waiting_callers_get_the_result(store: Tested) {
     let key = "conformance:result-for-waiting";
     let anna = Lock { waits: true, ..idempotent(key, "anna") };
-    granted(&store, anna).await;
+    store.granted(anna).await;
     let waiting = ["ben", "cara"].map(|owner| {
         let (store, lock) = (store.clone(), Lock { waits: true, ..idempotent(key, owner) });
         tokio::spawn(async move {
@@ -182,7 +181,7 @@ async fn waiting_callers_get_the_result(store: Arc<dyn Store>) {
         })
     });
     sleep(Duration::from_millis(100)).await;
-    released(&store, Lock { save: Some(ONE), ..anna }).await;
+    store.released(Lock { save: Some(ONE), ..anna }).await;
     for waiting in waiting {
         let answer = timeout(PATIENCE, waiting).await.expect("`wait` must end when there is a result");
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));

@@ -10,13 +10,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, SHORT, free, granted, has, joined, lock, not_released, refused, released, renewed, rules};
-use crate::store::{Acquired, Grant, Lock, LockMode, Store, WaitEvent};
+use super::{PATIENCE, Rule, SHORT, Tested, joined, lock, rules};
+use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
 /// How often a waiting caller is polled at least.
 const BEAT: Duration = Duration::from_millis(500);
 
-pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
+pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if store.wait(lock("conformance", "anna"), &|_| ()).is_none() {
         return Vec::new();
     }
@@ -27,10 +27,10 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
         a_lock_that_ends_goes_to_the_first_caller,
         a_caller_that_is_not_polled_is_passed_over,
     );
-    if has(store, LockMode::Read) {
+    if store.has(LockMode::Read) {
         rules.extend(rules!(store, readers_get_the_lock_together_and_writers_in_their_turn));
     }
-    if has(store, LockMode::Permits(2)) {
+    if store.has(LockMode::Permits(2)) {
         rules.extend(rules!(store, each_permit_goes_to_the_next_caller));
     }
     rules
@@ -38,21 +38,21 @@ pub(super) fn rules(store: &Arc<dyn Store>) -> Vec<Rule> {
 
 /// A caller that waits on a task of its own.
 struct Waiting {
-    store: Arc<dyn Store>,
+    store: Tested,
     lock: Lock<'static>,
     task: JoinHandle<Grant>,
 }
 
 /// A caller that has waited, and holds the lock.
 struct Holding {
-    store: Arc<dyn Store>,
+    store: Tested,
     lock: Lock<'static>,
     grant: Grant,
 }
 
 impl Waiting {
     /// Returns as soon as the caller was refused, and so has its place in the queue.
-    async fn begin(store: &Arc<dyn Store>, lock: Lock<'static>) -> Waiting {
+    async fn begin(store: &Tested, lock: Lock<'static>) -> Waiting {
         let lock = Lock { waits: true, ..lock };
         let refused = Arc::new(Notify::new());
         let task = tokio::spawn(wait(store.clone(), lock, refused.clone()));
@@ -74,18 +74,18 @@ impl Waiting {
     async fn give_up(self) {
         self.task.abort();
         assert!(self.task.await.is_err(), "{} waits for {}", self.lock.owner, self.lock.key);
-        not_released(&self.store, self.lock).await;
+        self.store.not_released(self.lock).await;
     }
 }
 
 impl Holding {
     async fn release(self) {
-        renewed(&self.store, self.lock).await;
-        released(&self.store, self.lock).await;
+        self.store.renewed(self.lock).await;
+        self.store.released(self.lock).await;
     }
 }
 
-async fn wait(store: Arc<dyn Store>, lock: Lock<'static>, refused: Arc<Notify>) -> Grant {
+async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant {
     let asks = AtomicBool::new(false);
     let news = |news: WaitEvent<'_>| match news {
         WaitEvent::Asking => asks.store(true, Ordering::Relaxed),
@@ -104,50 +104,50 @@ async fn wait(store: Arc<dyn Store>, lock: Lock<'static>, refused: Arc<Notify>) 
     }
 }
 
-async fn waiting_callers_get_the_lock_in_their_order(store: Arc<dyn Store>) {
+async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     let key = "conformance:queue";
     let anna = lock(key, "anna");
-    granted(&store, anna).await;
+    store.granted(anna).await;
     let ben = Waiting::begin(&store, lock(key, "ben")).await;
     let cara = Waiting::begin(&store, lock(key, "cara")).await;
-    released(&store, anna).await;
+    store.released(anna).await;
     let ben = ben.granted().await;
     assert!(ben.grant.contended, "a caller hears that others wait");
     assert!(cara.still_waits(), "a lock has one holder");
-    refused(&store, lock(key, "dan")).await;
+    store.refused(lock(key, "dan")).await;
     ben.release().await;
     cara.granted().await.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
 
-async fn a_waiting_caller_can_give_up(store: Arc<dyn Store>) {
+async fn a_waiting_caller_can_give_up(store: Tested) {
     let key = "conformance:queue:gives-up";
     let anna = lock(key, "anna");
-    granted(&store, anna).await;
+    store.granted(anna).await;
     let ben = Waiting::begin(&store, lock(key, "ben")).await;
     let cara = Waiting::begin(&store, lock(key, "cara")).await;
     ben.give_up().await;
-    released(&store, anna).await;
+    store.released(anna).await;
     cara.granted().await.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
 
-async fn a_lock_that_ends_goes_to_the_first_caller(store: Arc<dyn Store>) {
+async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
     let key = "conformance:queue:expiry";
-    granted(&store, Lock { ttl: SHORT, ..lock(key, "anna") }).await;
+    store.granted(Lock { ttl: SHORT, ..lock(key, "anna") }).await;
     let ben = Waiting::begin(&store, lock(key, "ben")).await;
     let cara = Waiting::begin(&store, lock(key, "cara")).await;
     let ben = ben.granted().await;
     assert!(cara.still_waits(), "a lock has one holder");
     ben.release().await;
     cara.granted().await.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
 
-async fn a_caller_that_is_not_polled_is_passed_over(store: Arc<dyn Store>) {
+async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
     let key = "conformance:queue:silence";
     let (anna, silent) = (lock(key, "anna"), Lock { waits: true, ..lock(key, "ben") });
-    granted(&store, anna).await;
+    store.granted(anna).await;
     let refused = Notify::new();
     let news = |news: WaitEvent<'_>| {
         if let WaitEvent::Refused(_) = news {
@@ -157,26 +157,26 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Arc<dyn Store>) {
     let ben = store.wait(silent, &news).expect("the store has a queue");
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else { panic!("a lock has one holder") };
     let cara = Waiting::begin(&store, lock(key, "cara")).await;
-    released(&store, anna).await;
+    store.released(anna).await;
     let cara = cara.granted().await;
     drop(ben);
     store.release(&[silent], &|_, _| ()).await;
     cara.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
 
-async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Arc<dyn Store>) {
+async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) {
     let key = "conformance:queue:readers";
     let reader = |owner| Lock { mode: LockMode::Read, ..lock(key, owner) };
     let anna = lock(key, "anna");
-    granted(&store, anna).await;
+    store.granted(anna).await;
     let ben = Waiting::begin(&store, reader("ben")).await;
     let cara = Waiting::begin(&store, reader("cara")).await;
     let dan = Waiting::begin(&store, lock(key, "dan")).await;
     let eva = Waiting::begin(&store, reader("eva")).await;
-    released(&store, anna).await;
+    store.released(anna).await;
     let (ben, cara) = (ben.granted().await, cara.granted().await);
-    refused(&store, reader("finn")).await;
+    store.refused(reader("finn")).await;
     ben.release().await;
     assert!(dan.still_waits() && eva.still_waits(), "a writer waits for all readers, and later readers for the writer");
     cara.release().await;
@@ -184,23 +184,23 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Arc<dyn 
     assert!(eva.still_waits(), "a writer holds the lock alone");
     dan.release().await;
     eva.granted().await.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
 
-async fn each_permit_goes_to_the_next_caller(store: Arc<dyn Store>) {
+async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let key = "conformance:queue:permits";
     let permit = |owner| Lock { mode: LockMode::Permits(2), ..lock(key, owner) };
     let ben = permit("ben");
-    granted(&store, Lock { ttl: SHORT, ..permit("anna") }).await;
-    granted(&store, ben).await;
+    store.granted(Lock { ttl: SHORT, ..permit("anna") }).await;
+    store.granted(ben).await;
     let cara = Waiting::begin(&store, permit("cara")).await;
     let dan = Waiting::begin(&store, permit("dan")).await;
     let cara = cara.granted().await;
     assert!(dan.still_waits(), "there are two permits");
-    refused(&store, permit("eva")).await;
-    released(&store, ben).await;
+    store.refused(permit("eva")).await;
+    store.released(ben).await;
     let dan = dan.granted().await;
     cara.release().await;
     dan.release().await;
-    free(&store, key).await;
+    store.free(key).await;
 }
