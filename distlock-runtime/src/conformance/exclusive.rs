@@ -173,21 +173,27 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
 
 async fn several_locks_are_acquired_or_none(store: Tested) {
     let keys = ["conformance:several:1", "conformance:several:2", "conformance:several:3"];
-    let (first, ben) = (lock(keys[0], "anna"), lock(keys[1], "ben"));
+    let first = lock(keys[0], "anna");
     let anna = keys.map(|key| Lock { key, ..first });
-    store.granted(ben).await;
-    match store.ask(&anna).await {
-        Acquired::Refused(refusal) => {
-            assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
-        }
-        other => panic!("a lock has two holders: {other:?}"),
-    }
-    store.free(keys[0]).await;
-    store.free(keys[2]).await;
-    store.released(ben).await;
+    none_if_one_is_held(&store, &anna, "a lock").await;
     // An answer may be lost, so that the caller asks again.
     for _ in 0..2 {
         store.granted_in_the_end(&anna).await;
     }
     store.release_all(&anna, &[true; 3]).await;
+}
+
+/// Checks that a caller gets none of its locks while ben holds the second one. `name` is what a message calls ben's lock.
+pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 3], name: &str) {
+    let ben = lock(locks[1].key, "ben");
+    store.granted(ben).await;
+    match store.ask(locks).await {
+        Acquired::Refused(refusal) => {
+            assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
+        }
+        other => panic!("{name} has two holders: {other:?}"),
+    }
+    store.free(locks[0].key).await;
+    store.free(locks[2].key).await;
+    store.released(ben).await;
 }

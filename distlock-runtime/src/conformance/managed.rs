@@ -119,8 +119,13 @@ async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
 async fn a_deleted_lock_is_noticed(store: Tested) {
     let (locks, key) = (manager(&store).await, "conformance:deleted");
     let guard = acquired(locks.lock(key).ttl(SHORT)).await;
+    delete_and_await_the_loss(&store, &guard, key, LockMode::Exclusive).await;
+}
+
+/// Releases the lock of a guard in the store, without its lock manager.
+async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, key: &str, mode: LockMode) {
     let token = guard.lease().token().to_string();
-    store.released(Lock { owner: OWNER, ..Lock::new(key, &token, SHORT) }).await;
+    store.released(Lock { mode, owner: OWNER, ..Lock::new(key, &token, SHORT) }).await;
     let lost = timeout(PATIENCE, guard.lease().lost()).await.expect("a renewal notices that the lock is gone");
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
 }
@@ -171,11 +176,7 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     let (locks, key) = (manager(&store).await, "conformance:deleted:read");
     let reader = || locks.lock(key).mode(Mode::Read).ttl(SHORT);
     let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
-    let token = deleted.lease().token().to_string();
-    let share = Lock { mode: LockMode::Read, owner: OWNER, ..Lock::new(key, &token, SHORT) };
-    store.released(share).await;
-    let lost = timeout(PATIENCE, deleted.lease().lost()).await.expect("a renewal notices that the lock is gone");
-    assert_eq!(lost, LostReason::Gone, "the loss has its reason");
+    delete_and_await_the_loss(&store, &deleted, key, LockMode::Read).await;
     is_lost(reader().watchdog(false).run(endless()).await, LostReason::Expired);
     kept.lease().ensure_held().expect("the other reader goes on");
     freed(kept).await;

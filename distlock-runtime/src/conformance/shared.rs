@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::exclusive::none_if_one_is_held;
 use super::{LONG, PATIENCE, Rule, SHORT, Tested, lock, rules};
 use crate::store::{Acquired, Lock, LockMode};
 
@@ -130,19 +131,8 @@ async fn several_shared_locks_are_acquired_or_none(store: Tested) {
     let keys = ["conformance:shared:1", "conformance:shared:2", "conformance:shared:3"];
     for mode in modes(&store, 2) {
         let first = shared(mode, keys[0], "anna");
-        let (anna, ben) = (keys.map(|key| Lock { key, ..first }), lock(keys[1], "ben"));
-        store.granted(ben).await;
-        match store.ask(&anna).await {
-            Acquired::Refused(refusal) => {
-                let named = (refusal.index, refusal.holder.as_str());
-                assert_eq!(named, (1, "ben"), "a refusal names the lock and its holder");
-            }
-            other => panic!("an exclusive lock has two holders: {other:?}"),
-        }
-        store.free(keys[0]).await;
-        store.free(keys[2]).await;
-        store.released(ben).await;
-
+        let anna = keys.map(|key| Lock { key, ..first });
+        none_if_one_is_held(&store, &anna, "an exclusive lock").await;
         let cara = shared(mode, keys[2], "cara");
         store.granted(cara).await;
         store.granted_in_the_end(&anna).await;
