@@ -8,30 +8,26 @@ use tracing::warn;
 
 use super::{CleanUp, Event, Reporter, contained};
 use crate::LostReason;
-use crate::store::LockMode;
-
-type Labels = [Label; 2];
 
 pub(super) fn count(subject: Reporter<'_>, event: Event<'_>) {
-    let waited = |result: &'static str, waited: Duration| search_ended(&labels(subject), result, waited);
     record(|| match event {
-        Event::GaveUp { error, waited: time } => waited(error.label(), time),
-        Event::Cancelled { waited: time } => waited("cancelled", time),
-        Event::Replayed { waited: time } => waited("replayed", time),
-        Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject).to_vec()).increment(1),
+        Event::GaveUp { error, waited } => search_ended(subject, error.label(), waited),
+        Event::Cancelled { waited } => search_ended(subject, "cancelled", waited),
+        Event::Replayed { waited } => search_ended(subject, "replayed", waited),
+        Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject)).increment(1),
         Event::InDoubt(outcome) => {
-            counter!("distlock_doubts_total", with(&labels(subject), "result", outcome)).increment(1);
+            counter!("distlock_doubts_total", with(subject, "result", outcome)).increment(1);
         }
-        Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject).to_vec()).increment(1),
+        Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject)).increment(1),
         // Each lock counts, however many a call has.
-        event => subject.keys.iter().for_each(|_| count_one(&labels(subject), event)),
+        event => subject.keys.iter().for_each(|_| count_one(subject, event)),
     });
 }
 
 /// A call has found its locks.
 pub(super) fn found(subject: Reporter<'_>, nested: bool) {
     let result = if nested { "nested" } else { "acquired" };
-    record(|| search_ended(&labels(subject), result, subject.context.waited()));
+    record(|| search_ended(subject, result, subject.context.waited()));
 }
 
 /// The recorder is the application's. If it panics, no lock, call or renewal fails.
@@ -44,25 +40,25 @@ pub(super) fn record(work: impl FnOnce()) {
     }
 }
 
-fn count_one(labels: &Labels, event: Event<'_>) {
-    let result = |value| with(labels, "result", value);
+fn count_one(subject: Reporter<'_>, event: Event<'_>) {
+    let result = |value| with(subject, "result", value);
     match event {
-        Event::Acquired { .. } => gauge!("distlock_held", labels.to_vec()).increment(1.0),
+        Event::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(1.0),
         Event::Refused(_) => counter!("distlock_attempts_failed_total", result("busy")).increment(1),
         Event::Failed(_) => counter!("distlock_attempts_failed_total", result("store")).increment(1),
         Event::Renewed { late } => {
             counter!("distlock_renewals_total", result("extended")).increment(1);
-            histogram!("distlock_renewal_lateness_seconds", labels.to_vec()).record(late.as_secs_f64());
+            histogram!("distlock_renewal_lateness_seconds", labels(subject)).record(late.as_secs_f64());
         }
         Event::RenewalFailed { .. } => counter!("distlock_renewals_total", result("failed")).increment(1),
         Event::Lost { reason, .. } => {
-            counter!("distlock_losses_total", with(labels, "reason", word(reason))).increment(1);
+            counter!("distlock_losses_total", with(subject, "reason", word(reason))).increment(1);
         }
         Event::Ended { held_for } => {
-            histogram!("distlock_held_seconds", labels.to_vec()).record(held_for.as_secs_f64());
-            gauge!("distlock_held", labels.to_vec()).decrement(1.0);
+            histogram!("distlock_held_seconds", labels(subject)).record(held_for.as_secs_f64());
+            gauge!("distlock_held", labels(subject)).decrement(1.0);
         }
-        Event::ReleaseFailed(_) => counter!("distlock_releases_failed_total", labels.to_vec()).increment(1),
+        Event::ReleaseFailed(_) => counter!("distlock_releases_failed_total", labels(subject)).increment(1),
         Event::CleanedUp(clean_up) => {
             let value = match clean_up {
                 CleanUp::Freed => "freed",
@@ -82,23 +78,19 @@ fn count_one(labels: &Labels, event: Event<'_>) {
     }
 }
 
-fn search_ended(labels: &Labels, result: &'static str, waited: Duration) {
-    counter!("distlock_acquires_total", with(labels, "result", result)).increment(1);
-    histogram!("distlock_wait_seconds", with(labels, "result", result)).record(waited.as_secs_f64());
+fn search_ended(subject: Reporter<'_>, result: &'static str, waited: Duration) {
+    counter!("distlock_acquires_total", with(subject, "result", result)).increment(1);
+    histogram!("distlock_wait_seconds", with(subject, "result", result)).record(waited.as_secs_f64());
 }
 
-fn labels(subject: Reporter<'_>) -> Labels {
-    let kind = match subject.mode {
-        LockMode::Exclusive => "exclusive",
-        LockMode::Read => "read",
-        LockMode::Permits(_) => "permit",
-    };
+fn labels(subject: Reporter<'_>) -> Vec<Label> {
+    let kind = subject.kind().unwrap_or("exclusive");
     let function = subject.context.function.unwrap_or("without attribute");
-    [Label::from_static_parts("function", function), Label::from_static_parts("kind", kind)]
+    vec![Label::from_static_parts("function", function), Label::from_static_parts("kind", kind)]
 }
 
-fn with(labels: &Labels, name: &'static str, value: &'static str) -> Vec<Label> {
-    let mut labels = labels.to_vec();
+fn with(subject: Reporter<'_>, name: &'static str, value: &'static str) -> Vec<Label> {
+    let mut labels = labels(subject);
     labels.push(Label::from_static_parts(name, value));
     labels
 }
