@@ -13,7 +13,6 @@ mod revocation;
 #[cfg(feature = "metrics")]
 mod meters;
 
-use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -44,56 +43,6 @@ pub(crate) struct Reporter<'a> {
     pub(crate) at_most_once: bool,
 }
 
-/// What listeners and meters are told.
-#[derive(Clone, Copy)]
-enum Event<'a> {
-    Acquired {
-        waited: Duration,
-        fencing_token: Option<FencingToken>,
-    },
-    Nested,
-    Replayed {
-        waited: Duration,
-    },
-    Refused(&'a Refusal),
-    Failed(&'a dyn Display),
-    GaveUp {
-        error: &'a LockError,
-        waited: Duration,
-    },
-    Cancelled {
-        waited: Duration,
-    },
-    Renewed {
-        late: Duration,
-    },
-    RenewalFailed {
-        error: &'a StoreError,
-        remaining: Duration,
-    },
-    Lost {
-        reason: LostReason,
-        held_for: Duration,
-    },
-    Ended {
-        held_for: Duration,
-    },
-    ReleaseFailed(&'a StoreError),
-    CleanedUp(CleanUp),
-    Dropped,
-    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
-    InDoubt(&'static str),
-    NotSaved(&'a str),
-}
-
-/// What became of something that a call had left behind.
-#[derive(Clone, Copy)]
-enum CleanUp {
-    Freed,
-    NothingThere,
-    LeftToExpire,
-}
-
 macro_rules! event {
     ($level:ident, $subject:expr, $result:expr, { $($fields:tt)* }, $($text:tt)+) => {
         for key in $subject.keys.iter() {
@@ -118,9 +67,7 @@ impl Reporter<'_> {
     pub(crate) fn acquired(self, fencing_token: Option<FencingToken>) {
         self.context.answered();
         event!(debug, self, "acquired", { fencing_token = fencing_token.map(u64::from), }, "lock acquired");
-        if self.context.listens() {
-            self.tell(Event::Acquired { waited: self.context.waited(), fencing_token });
-        }
+        self.tell(|| LockEventKind::Acquired { waited: self.context.waited(), fencing_token });
     }
 
     /// A call of this process has left the lock to the next one.
@@ -131,7 +78,7 @@ impl Reporter<'_> {
     /// A call uses the lock that its task holds already.
     pub(crate) fn nested(self) {
         event!(debug, self, "nested", {}, "the calling task already holds the lock");
-        self.tell(Event::Nested);
+        self.tell(|| LockEventKind::Nested);
     }
 
     /// The call has found a saved result. It returns that, or else an error, since it can't be used.
@@ -149,15 +96,19 @@ impl Reporter<'_> {
             } else {
                 event!(warn, self, "not replayed", {}, "{text}");
             }
-            return self.tell(Event::GaveUp { error, waited });
+            return self.gave_up(error, waited);
         }
         event!(debug, self, "replayed", {}, "the work was done before; its saved result is returned");
-        self.tell(Event::Replayed { waited });
+        self.tell(|| LockEventKind::Replayed { waited });
+    }
+
+    fn gave_up(self, error: &LockError, waited: Duration) {
+        self.tell(|| LockEventKind::GaveUp { error: error.to_string(), reason: error.label(), waited });
     }
 
     /// An idempotent call was dropped while its function ran.
     pub(crate) fn dropped(self) {
-        self.tell(Event::Dropped);
+        self.tell(|| LockEventKind::Dropped {});
         let text = "an idempotent call was dropped while its function ran, so the next call may repeat the work; \
                     set `on_drop = finish`, and call `shutdown` before the runtime ends";
         event!(warn, self, "dropped", {}, "{text}");
@@ -166,7 +117,7 @@ impl Reporter<'_> {
     /// Reports what a call with `at_most_once` has done about a doubt.
     #[cfg(feature = "idempotent")]
     pub(crate) fn doubt(self, outcome: &'static str, text: &str) {
-        self.tell(Event::InDoubt(outcome));
+        self.tell(|| LockEventKind::InDoubt { outcome });
         event!(warn, self, "in doubt", { outcome, }, "{text}");
     }
 
@@ -203,16 +154,16 @@ impl Reporter<'_> {
 
     /// A result could not be saved, or not as it is.
     fn not_saved(self, why: &str) {
-        self.tell(Event::NotSaved(why));
+        self.tell(|| LockEventKind::NotSaved { reason: why.to_owned() });
         event!(error, self, "not saved", {}, "the result of the call can't be saved: {why}");
     }
 
     pub(crate) fn refused(self, refusal: &Refusal, last: bool) {
+        let Refusal { holder, remaining, .. } = refusal;
         // A caller that has only waited behind others of its process hasn't asked.
         if self.context.attempts() > 0 {
-            self.tell(Event::Refused(refusal));
+            self.tell(|| LockEventKind::Refused { holder: holder.clone(), remaining: *remaining });
         }
-        let Refusal { holder, remaining, .. } = refusal;
         if last && self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index) {
             event!(info, self, "refused", { holder, ?remaining, }, "lock refused: the same work is in progress");
         } else if last {
@@ -223,7 +174,7 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn failed(self, error: &StoreError) {
-        self.tell(Event::Failed(error));
+        self.tell(|| LockEventKind::Failed { error: error.to_string() });
         if self.context.warns_of_failure(error) {
             event!(warn, self, "failed", { error = self.text(error), }, "request for the lock failed");
         } else {
@@ -232,19 +183,19 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn late_grant(self) {
-        self.tell(Event::Failed(&"it was granted after its lease had ended"));
+        self.tell(|| LockEventKind::Failed { error: "it was granted after its lease had ended".to_owned() });
         self.warn_within_budget("late", "lock granted after its lease had ended; not used");
     }
 
     /// The renewal was this much later than it was due.
     pub(crate) fn renewed(self, late: Duration, remaining: Duration) {
         self.context.answered();
-        self.tell(Event::Renewed { late });
+        self.tell(|| LockEventKind::Renewed { late });
         event!(debug, self, "renewed", { ?remaining, }, "lease extended");
     }
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
-        self.tell(Event::RenewalFailed { error, remaining });
+        self.tell(|| LockEventKind::RenewalFailed { error: error.to_string(), remaining });
         if self.context.warns_of_failure(error) {
             event!(warn, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed, trying again until the lease ends");
         } else {
@@ -253,22 +204,20 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
-        self.tell(Event::Lost { reason, held_for });
+        self.tell(|| LockEventKind::Lost { reason, held_for });
         event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
     }
 
     /// Every deployment stops a leader, so that is no error.
     pub(crate) fn leader_stopped(self, held_for: Duration) {
-        self.tell(Event::Lost { reason: LostReason::Shutdown, held_for });
+        self.tell(|| LockEventKind::Lost { reason: LostReason::Shutdown, held_for });
         let text = "the leader didn't return before the deadline of the shutdown; have it await `lease.stopping()`";
         event!(warn, self, "lost", { reason = ?LostReason::Shutdown, ?held_for, }, "{text}");
     }
 
     /// The lock isn't held any more, whatever became of it.
     pub(crate) fn ended(self, held_for: impl FnOnce() -> Duration) {
-        if self.context.listens() {
-            self.tell(Event::Ended { held_for: held_for() });
-        }
+        self.tell(|| LockEventKind::Ended { held_for: held_for() });
     }
 
     pub(crate) fn released(self, released: Released) {
@@ -277,7 +226,7 @@ impl Reporter<'_> {
     }
 
     pub(crate) fn release_failed(self, error: &StoreError) {
-        self.tell(Event::ReleaseFailed(error));
+        self.tell(|| LockEventKind::ReleaseFailed { error: error.to_string() });
         if self.context.warns_of_failure(error) {
             event!(warn, self, "unknown", { error = self.text(error), }, "release failed, trying again until the key has expired");
         } else {
@@ -288,11 +237,11 @@ impl Reporter<'_> {
     /// The watchdog has released what a call had left behind, or may have.
     pub(crate) fn cleaned_up(self, released: Released) {
         self.released(released);
-        self.tell(Event::CleanedUp(if released.held { CleanUp::Freed } else { CleanUp::NothingThere }));
+        self.tell(|| LockEventKind::Reclaimed { freed: released.held });
     }
 
     pub(crate) fn left_to_expire(self, why: &str) {
-        self.tell(Event::CleanedUp(CleanUp::LeftToExpire));
+        self.tell(|| LockEventKind::LeftToExpire);
         self.warn_within_budget("left", &format!("lock could not be freed and is left to expire: {why}"));
     }
 
@@ -328,17 +277,22 @@ impl Reporter<'_> {
         self.keys.iter().fold(text, hide)
     }
 
-    fn tell(self, event: Event<'_>) {
+    /// Tells the meters and the listener. Without either, the event isn't made.
+    fn tell(self, make: impl FnOnce() -> LockEventKind) {
+        if !self.context.listens() {
+            return;
+        }
+        let kind = make();
         #[cfg(feature = "metrics")]
-        meters::count(self, event);
+        meters::count(self, &kind);
         if let Some(listener) = &self.context.listener {
             for key in self.keys.iter() {
-                listener.tell(self.event(key, event));
+                listener.tell(self.event(key, kind.clone()));
             }
         }
     }
 
-    fn event(self, key: &Key, event: Event<'_>) -> LockEvent {
+    fn event(self, key: &Key, kind: LockEventKind) -> LockEvent {
         let mode = match self.mode {
             LockMode::Exclusive => Some(Mode::Exclusive),
             LockMode::Read => Some(Mode::Read),
@@ -351,39 +305,8 @@ impl Reporter<'_> {
             permits: self.permits(),
             token: self.token.as_str().to_owned(),
             attempt: u64::from(self.context.attempts()),
-            kind: event.into(),
+            kind,
             missed: 0,
-        }
-    }
-}
-
-impl From<Event<'_>> for LockEventKind {
-    fn from(event: Event<'_>) -> LockEventKind {
-        match event {
-            Event::Acquired { waited, fencing_token } => LockEventKind::Acquired { waited, fencing_token },
-            Event::Nested => LockEventKind::Nested,
-            Event::Replayed { waited } => LockEventKind::Replayed { waited },
-            Event::Refused(Refusal { holder, remaining, .. }) => {
-                LockEventKind::Refused { holder: holder.clone(), remaining: *remaining }
-            }
-            Event::Failed(error) => LockEventKind::Failed { error: error.to_string() },
-            Event::GaveUp { error, waited } => {
-                LockEventKind::GaveUp { error: error.to_string(), reason: error.label(), waited }
-            }
-            Event::Cancelled { waited } => LockEventKind::Cancelled { waited },
-            Event::Renewed { late } => LockEventKind::Renewed { late },
-            Event::RenewalFailed { error, remaining } => {
-                LockEventKind::RenewalFailed { error: error.to_string(), remaining }
-            }
-            Event::Lost { reason, held_for } => LockEventKind::Lost { reason, held_for },
-            Event::Ended { held_for } => LockEventKind::Ended { held_for },
-            Event::ReleaseFailed(error) => LockEventKind::ReleaseFailed { error: error.to_string() },
-            Event::CleanedUp(CleanUp::Freed) => LockEventKind::Reclaimed { freed: true },
-            Event::CleanedUp(CleanUp::NothingThere) => LockEventKind::Reclaimed { freed: false },
-            Event::CleanedUp(CleanUp::LeftToExpire) => LockEventKind::LeftToExpire,
-            Event::Dropped => LockEventKind::Dropped {},
-            Event::InDoubt(outcome) => LockEventKind::InDoubt { outcome },
-            Event::NotSaved(why) => LockEventKind::NotSaved { reason: why.to_owned() },
         }
     }
 }
@@ -413,7 +336,7 @@ impl<'a> Search<'a> {
 
     pub(crate) fn gave_up(mut self, error: &LockError) {
         if let Some(subject) = self.0.take() {
-            subject.tell(Event::GaveUp { error, waited: subject.context.waited() });
+            subject.gave_up(error, subject.context.waited());
         }
     }
 }
@@ -421,7 +344,7 @@ impl<'a> Search<'a> {
 impl Drop for Search<'_> {
     fn drop(&mut self) {
         if let Some(subject) = self.0.take() {
-            subject.tell(Event::Cancelled { waited: subject.context.waited() });
+            subject.tell(|| LockEventKind::Cancelled { waited: subject.context.waited() });
         }
     }
 }

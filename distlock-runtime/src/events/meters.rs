@@ -6,21 +6,21 @@ use std::time::Duration;
 use metrics::{Label, counter, gauge, histogram};
 use tracing::warn;
 
-use super::{CleanUp, Event, Reporter, contained};
+use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
 
-pub(super) fn count(subject: Reporter<'_>, event: Event<'_>) {
-    record(|| match event {
-        Event::GaveUp { error, waited } => search_ended(subject, error.label(), waited),
-        Event::Cancelled { waited } => search_ended(subject, "cancelled", waited),
-        Event::Replayed { waited } => search_ended(subject, "replayed", waited),
-        Event::Dropped => counter!("distlock_calls_dropped_total", labels(subject)).increment(1),
-        Event::InDoubt(outcome) => {
+pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
+    record(|| match *event {
+        LockEventKind::GaveUp { reason, waited, .. } => search_ended(subject, reason, waited),
+        LockEventKind::Cancelled { waited } => search_ended(subject, "cancelled", waited),
+        LockEventKind::Replayed { waited } => search_ended(subject, "replayed", waited),
+        LockEventKind::Dropped {} => counter!("distlock_calls_dropped_total", labels(subject)).increment(1),
+        LockEventKind::InDoubt { outcome } => {
             counter!("distlock_doubts_total", with(subject, "result", outcome)).increment(1);
         }
-        Event::NotSaved(_) => counter!("distlock_results_unsaved_total", labels(subject)).increment(1),
+        LockEventKind::NotSaved { .. } => counter!("distlock_results_unsaved_total", labels(subject)).increment(1),
         // Each lock counts, however many a call has.
-        event => subject.keys.iter().for_each(|_| count_one(subject, event)),
+        _ => subject.keys.iter().for_each(|_| count_one(subject, event)),
     });
 }
 
@@ -40,41 +40,38 @@ pub(super) fn record(work: impl FnOnce()) {
     }
 }
 
-fn count_one(subject: Reporter<'_>, event: Event<'_>) {
+fn count_one(subject: Reporter<'_>, event: &LockEventKind) {
     let result = |value| with(subject, "result", value);
-    match event {
-        Event::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(1.0),
-        Event::Refused(_) => counter!("distlock_attempts_failed_total", result("busy")).increment(1),
-        Event::Failed(_) => counter!("distlock_attempts_failed_total", result("store")).increment(1),
-        Event::Renewed { late } => {
+    match *event {
+        LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(1.0),
+        LockEventKind::Refused { .. } => counter!("distlock_attempts_failed_total", result("busy")).increment(1),
+        LockEventKind::Failed { .. } => counter!("distlock_attempts_failed_total", result("store")).increment(1),
+        LockEventKind::Renewed { late } => {
             counter!("distlock_renewals_total", result("extended")).increment(1);
             histogram!("distlock_renewal_lateness_seconds", labels(subject)).record(late.as_secs_f64());
         }
-        Event::RenewalFailed { .. } => counter!("distlock_renewals_total", result("failed")).increment(1),
-        Event::Lost { reason, .. } => {
+        LockEventKind::RenewalFailed { .. } => counter!("distlock_renewals_total", result("failed")).increment(1),
+        LockEventKind::Lost { reason, .. } => {
             counter!("distlock_losses_total", with(subject, "reason", word(reason))).increment(1);
         }
-        Event::Ended { held_for } => {
+        LockEventKind::Ended { held_for } => {
             histogram!("distlock_held_seconds", labels(subject)).record(held_for.as_secs_f64());
             gauge!("distlock_held", labels(subject)).decrement(1.0);
         }
-        Event::ReleaseFailed(_) => counter!("distlock_releases_failed_total", labels(subject)).increment(1),
-        Event::CleanedUp(clean_up) => {
-            let value = match clean_up {
-                CleanUp::Freed => "freed",
-                CleanUp::NothingThere => "nothing_there",
-                CleanUp::LeftToExpire => "left_to_expire",
-            };
+        LockEventKind::ReleaseFailed { .. } => counter!("distlock_releases_failed_total", labels(subject)).increment(1),
+        LockEventKind::Reclaimed { freed } => {
+            let value = if freed { "freed" } else { "nothing_there" };
             counter!("distlock_reclaims_total", result(value)).increment(1);
         }
+        LockEventKind::LeftToExpire => counter!("distlock_reclaims_total", result("left_to_expire")).increment(1),
         // These are about a call, and are counted once.
-        Event::Nested
-        | Event::Replayed { .. }
-        | Event::GaveUp { .. }
-        | Event::Cancelled { .. }
-        | Event::Dropped
-        | Event::InDoubt(_)
-        | Event::NotSaved(_) => {}
+        LockEventKind::Nested
+        | LockEventKind::Replayed { .. }
+        | LockEventKind::GaveUp { .. }
+        | LockEventKind::Cancelled { .. }
+        | LockEventKind::Dropped {}
+        | LockEventKind::InDoubt { .. }
+        | LockEventKind::NotSaved { .. } => {}
     }
 }
 
