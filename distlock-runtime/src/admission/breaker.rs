@@ -19,7 +19,7 @@ use crate::events::{FailureLog, OutageLog};
 use crate::key::{Key, Keys};
 use crate::options::Terms;
 use crate::store::{Lock, Released, Store, StoreError};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::Mutex;
 use crate::task;
 
 /// For how long a shard must fail to be down. A closed connection is replaced faster.
@@ -109,7 +109,7 @@ impl Breaker {
         if error.is_some_and(StoreError::is_transient) {
             self.suspect(key);
         } else if let Some(incident) = self.incident(key) {
-            incident.state().has_answered = true;
+            incident.state.lock().has_answered = true;
         }
     }
 
@@ -126,7 +126,7 @@ impl Breaker {
     /// Returns the outage of a key's shard. `index` is the key's among those of its call.
     pub(super) fn outage(&self, key: &Key, index: usize) -> Option<Outage> {
         let incident = self.incident(key)?;
-        let mut state = incident.state();
+        let mut state = incident.state.lock();
         state.key = key.clone();
         let (error, latency) = state.down.as_ref()?;
         let error = StoreError::transient(format!("the store is down: {error}")).at(index);
@@ -185,12 +185,8 @@ impl Breaker {
 }
 
 impl Incident {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn is_over(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         self.end.is_closed() || state.has_answered && state.down.is_none()
     }
 }
@@ -211,7 +207,7 @@ impl Probe {
                 return log.into_iter().for_each(OutageLog::back_but_refusing);
             }
             if Time::now().saturating_since(begin) >= GRACE {
-                incident.state().down = Some((error.clone(), latency));
+                incident.state.lock().down = Some((error.clone(), latency));
                 breaker.lanes.reset(incident.shard);
                 log.get_or_insert_with(|| breaker.log.down(begin, &error)).still_down(&error);
             }
@@ -226,7 +222,7 @@ impl Probe {
     async fn next_failure(&self) -> Option<(StoreError, Duration)> {
         let Probe { breaker, incident } = self;
         tokio::time::sleep(Duration::from_millis(fastrand::u64(PAUSE))).await;
-        let (key, sent) = (incident.state().key.clone(), Time::now());
+        let (key, sent) = (incident.state.lock().key.clone(), Time::now());
         // After a failover, another shard has the key.
         if incident.is_over() || breaker.shard(&key) != Some(incident.shard) {
             return None;

@@ -133,18 +133,14 @@ impl CallContext {
     }
 
     /// The span of the part in which a call tries to get its lock.
+    ///
+    /// It doesn't name its parent. A subscriber that was set after the call began doesn't know the call's span, and would panic.
     pub(crate) fn acquiring(&self) -> Span {
-        self.part(|| info_span!(target: "distlock", "acquire"))
+        self.span.in_scope(|| info_span!(target: "distlock", "acquire"))
     }
 
     /// The span of the part in which a call holds its lock.
     pub(crate) fn holding(&self) -> Span {
-        self.part(|| info_span!(target: "distlock", "hold"))
-    }
-
-    /// Makes a span inside of the call's. If the application has set its subscriber after the call began, that doesn't know the call's
-    /// span, and panics if somebody names it as a parent.
-    fn part(&self, make: impl FnOnce() -> Span) -> Span {
-        self.span.in_scope(make)
+        self.span.in_scope(|| info_span!(target: "distlock", "hold"))
     }
 }

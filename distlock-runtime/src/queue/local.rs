@@ -13,7 +13,7 @@ use crate::clock::Time;
 use crate::key::Key;
 use crate::lease::{Lease, Parked, Progress, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::Mutex;
 
 /// For how long the caller at the front may do nothing. After that, nobody polls it, and the others pass it by.
 pub(crate) const LONGEST_SILENCE: Duration = Duration::from_secs(1);
@@ -191,32 +191,32 @@ impl LocalQueue {
     /// The caller at the front holds the lock now. Its function may take its time.
     pub(crate) fn held_by(&self, lease: &Lease) {
         *self.held.lock() = Some(lease.downgrade());
-        *self.heard() = Heard::Ours(lease.downgrade());
+        *self.heard.lock() = Heard::Ours(lease.downgrade());
         self.due.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Whether no caller has asked the store since this queue began.
     pub(crate) fn is_new(&self) -> bool {
-        matches!(&*self.heard(), Heard::Nothing)
+        matches!(&*self.heard.lock(), Heard::Nothing)
     }
 
     /// Whether the last holder was of this process, as far as is known.
     pub(crate) fn was_ours(&self) -> bool {
-        matches!(&*self.heard(), Heard::Ours(_))
+        matches!(&*self.heard.lock(), Heard::Ours(_))
     }
 
     pub(crate) fn refused(&self, refusal: &Refusal) {
         let until = Time::now().saturating_add(refusal.remaining);
-        *self.heard() = Heard::Refused { refusal: refusal.clone(), until };
+        *self.heard.lock() = Heard::Refused { refusal: refusal.clone(), until };
     }
 
     pub(crate) fn failed(&self, error: &StoreError) {
-        *self.heard() = Heard::Failed(error.to_string());
+        *self.heard.lock() = Heard::Failed(error.to_string());
     }
 
     /// Why a caller that waits here doesn't get the lock. Nothing if no caller has asked yet.
     pub(crate) fn refusal(&self, owner: &str) -> Option<Result<Refusal, StoreError>> {
-        Some(Ok(match &*self.heard() {
+        Some(Ok(match &*self.heard.lock() {
             Heard::Nothing => return None,
             Heard::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
             Heard::Refused { refusal, until } => {
@@ -224,13 +224,9 @@ impl LocalQueue {
             }
             Heard::Ours(lease) => {
                 let remaining = lease.upgrade().map(|lease| lease.remaining()).unwrap_or_default();
-                Refusal { index: 0, holder: owner.to_owned(), remaining, unsettled: false }
+                Refusal::by(owner, remaining)
             }
         }))
-    }
-
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock()
     }
 }
 
