@@ -42,7 +42,7 @@ impl Admission {
 
     /// Sets the runtime of probes and timers.
     pub(crate) fn run_on(&self, runtime: &Handle) {
-        let _ = (self.breaker.runtime.set(runtime.clone()), self.lanes.runtime.set(runtime.clone()));
+        let _ = self.lanes.runtime.set(runtime.clone());
     }
 
     /// Admits a request if that needs no waiting.

@@ -6,11 +6,10 @@
 //!  └───────────────────────────┴─────────────────────────────────────────────────┘
 //! ```
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::lanes::{Lane, Lanes};
@@ -39,7 +38,6 @@ pub(crate) struct Breaker {
     has_incidents: AtomicBool,
     lanes: Arc<Lanes>,
     log: Arc<FailureLog>,
-    pub(super) runtime: OnceLock<Handle>,
 }
 
 /// A shard that is suspect or down.
@@ -85,7 +83,7 @@ impl Outage {
 impl Breaker {
     pub(super) fn new(store: Arc<dyn Store>, timeout: Duration, lanes: Arc<Lanes>, log: Arc<FailureLog>) -> Breaker {
         let (incidents, has_incidents) = Default::default();
-        Breaker { store, timeout, incidents, has_incidents, lanes, log, runtime: OnceLock::new() }
+        Breaker { store, timeout, incidents, has_incidents, lanes, log }
     }
 
     /// Records the outcome of a request.
@@ -143,7 +141,7 @@ impl Breaker {
     }
 
     fn suspect(self: &Arc<Self>, key: &Key) {
-        let (Some(shard), Some(runtime)) = (self.shard(key), self.runtime.get()) else { return };
+        let (Some(shard), Some(runtime)) = (self.shard(key), self.lanes.runtime.get()) else { return };
         let mut incidents = self.incidents.lock();
         if incidents.iter().any(|incident| incident.shard == shard) {
             return;

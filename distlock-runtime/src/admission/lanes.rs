@@ -63,6 +63,7 @@ pub(super) struct Lanes {
     limiters: Mutex<Vec<(Id, Weak<Limiter>)>>,
     queued_cleanups: Gauge,
     timeout: Duration,
+    /// Runs the timers of the lanes, and the probes of the circuit breaker.
     pub(super) runtime: OnceLock<Handle>,
 }
 
