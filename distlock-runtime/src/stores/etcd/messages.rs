@@ -1,14 +1,15 @@
 //! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is the same on the wire.
+//! `()` stands for a message of which distlock uses no field.
 
 use prost::Message;
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Header {
     #[prost(int64, tag = "3")]
     pub(super) revision: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct KeyValue {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
@@ -26,7 +27,7 @@ pub(super) struct KeyValue {
 }
 
 /// The keys from `key` to before `end`. Without an end, it is the one key.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Range {
     #[prost(string, tag = "1")]
     pub(super) key: String,
@@ -41,13 +42,13 @@ pub(super) struct Range {
     pub(super) keys_only: bool,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Ranged {
     #[prost(message, repeated, tag = "2")]
     pub(super) kvs: Vec<KeyValue>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Put {
     #[prost(string, tag = "1")]
     pub(super) key: String,
@@ -57,14 +58,14 @@ pub(super) struct Put {
     pub(super) lease: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Deleted {
     #[prost(int64, tag = "2")]
     pub(super) count: i64,
 }
 
 /// Whether the `mod_revision` of each key in a range has a value. That of a missing key is 0.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Compare {
     #[prost(int32, tag = "2")]
     target: i32,
@@ -76,7 +77,7 @@ pub(super) struct Compare {
     end: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Op {
     #[prost(message, optional, tag = "1")]
     range: Option<Range>,
@@ -88,7 +89,7 @@ pub(super) struct Op {
     txn: Option<Txn>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Message)]
 pub(super) struct Txn {
     #[prost(message, repeated, tag = "1")]
     pub(super) compare: Vec<Compare>,
@@ -98,7 +99,7 @@ pub(super) struct Txn {
     pub(super) failure: Vec<Op>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct OpAnswer {
     #[prost(message, optional, tag = "1")]
     pub(super) range: Option<Ranged>,
@@ -108,7 +109,7 @@ pub(super) struct OpAnswer {
     pub(super) txn: Option<TxnAnswer>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct TxnAnswer {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<Header>,
@@ -119,52 +120,49 @@ pub(super) struct TxnAnswer {
 }
 
 /// The seconds of a lease to grant, or the id of one to revoke or to look at.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct LeaseRequest {
     #[prost(int64, tag = "1")]
     pub(super) number: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Granted {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct TimeToLive {
     #[prost(int64, tag = "3")]
     pub(super) seconds: i64,
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Empty {}
-
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Status {
     #[prost(string, tag = "2")]
     pub(super) version: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Members {
     #[prost(message, repeated, tag = "2")]
     pub(super) members: Vec<Member>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Member {
     #[prost(bool, tag = "5")]
     pub(super) is_learner: bool,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Alarms {
     #[prost(message, repeated, tag = "2")]
-    pub(super) alarms: Vec<Empty>,
+    pub(super) alarms: Vec<()>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 #[prost(skip_debug)]
 pub(super) struct Authenticate {
     #[prost(string, tag = "1")]
@@ -173,20 +171,20 @@ pub(super) struct Authenticate {
     pub(super) password: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 #[prost(skip_debug)]
 pub(super) struct Authenticated {
     #[prost(string, tag = "2")]
     pub(super) token: String,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct WatchRequest {
     #[prost(message, optional, tag = "1")]
     create: Option<Watch>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 struct Watch {
     #[prost(string, tag = "1")]
     key: String,
@@ -196,7 +194,7 @@ struct Watch {
     filters: Vec<i32>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Message)]
 pub(super) struct Watched {
     #[prost(bool, tag = "4")]
     pub(super) canceled: bool,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::client::{Client, TXN};
 use super::layout::Layout;
-use super::messages::{Alarms, Empty, LeaseRequest, Members, Range, Status, TimeToLive, Txn, TxnAnswer};
+use super::messages::{Alarms, LeaseRequest, Members, Range, Status, TimeToLive, Txn, TxnAnswer};
 use crate::store::{Cause, Finding, SavedResult};
 use crate::stores::coordination::{Listed, Reply};
 
@@ -59,8 +59,8 @@ pub(super) async fn saved(client: &Client, lease: i64, time: Duration) -> Reply<
 }
 
 pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -> Vec<Finding> {
-    let version = client.call("/etcdserverpb.Maintenance/Status", &Empty {}, time).await.map(version);
-    let members = client.call("/etcdserverpb.Cluster/MemberList", &Empty {}, time).await;
+    let version = client.call("/etcdserverpb.Maintenance/Status", &(), time).await.map(version);
+    let members = client.call("/etcdserverpb.Cluster/MemberList", &(), time).await;
     let members =
         members.map(|Members { members }| Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count()));
     let checked = [("version", version), ("replicas", members), ("compaction", compaction(client, layout, time).await)];
@@ -83,7 +83,7 @@ fn version(Status { version }: Status) -> Finding {
 async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
     // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
-    let alarms: Alarms = client.call("/etcdserverpb.Maintenance/Alarm", &Empty {}, time).await.unwrap_or_default();
+    let alarms: Alarms = client.call("/etcdserverpb.Maintenance/Alarm", &(), time).await.unwrap_or_default();
     if !alarms.alarms.is_empty() {
         let fix = format!("{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause");
         return Ok(Finding::error("compaction", "etcd has raised an alarm, and takes no writes", fix));
