@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::messages::{Authenticate, Authenticated, Range, Txn, TxnAnswer, WatchRequest, Watched};
+use super::messages::{Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched};
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
@@ -19,7 +19,7 @@ use crate::stores::net::link::{Attempt, Connection, Link};
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 
-pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A flag for compression, and the length of the message.
 const FRAME_HEADER: usize = 5;
@@ -58,6 +58,15 @@ impl Client {
 
     fn begin(&self, attempt: Attempt<Member>) {
         self.runtime.spawn(connect(attempt, self.target.clone(), self.probe.clone()));
+    }
+
+    /// Reads a range in a transaction of its own.
+    pub(super) async fn get(&self, range: Range, time: Duration) -> Reply<Vec<KeyValue>> {
+        Ok(self.txn(&Txn::of(vec![range.get()]), time).await?.take_range(0))
+    }
+
+    pub(super) async fn txn(&self, txn: &Txn, time: Duration) -> Reply<TxnAnswer> {
+        self.call(TXN, txn, time).await
     }
 
     /// Sends a request. It sends it again if its login has expired, or if the server hasn't looked at it.

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures_util::future::try_join;
 use tokio::sync::watch;
 
-use super::client::{Client, TXN, lacks_lease};
+use super::client::{Client, lacks_lease};
 use super::layout::Layout;
-use super::messages::{Granted, LeaseRequest, Op, Txn, TxnAnswer};
+use super::messages::{Granted, LeaseRequest, Op, Txn};
 use crate::clock::Time;
 use crate::store::{StoreError, is_mark};
 use crate::stores::coordination::Reply;
@@ -137,7 +137,7 @@ pub(super) struct Hour {
 
 async fn read_hour(client: &Client, layout: &Layout, time: Duration) -> Reply<Hour> {
     let read = Txn::of(vec![layout.hours().get(), layout.hour().get()]);
-    let mut answer: TxnAnswer = client.call(TXN, &read, time).await?;
+    let mut answer = client.txn(&read, time).await?;
     let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
     let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
     Ok(Hour { number, revision, first_seen: Time::now() })
@@ -159,10 +159,9 @@ pub(super) async fn revoke_overdue(
         let success =
             vec![Op::put(layout.hour().key, String::new(), lease), Op::put(layout.hours().key, String::new(), 0)];
         let next = Txn { compare: vec![layout.hour().has_revision(revision)], success, failure: Vec::new() };
-        hour += i64::from(client.call::<TxnAnswer>(TXN, &next, time).await?.succeeded);
+        hour += i64::from(client.txn(&next, time).await?.succeeded);
     }
-    let mut overdue: TxnAnswer = client.call(TXN, &Txn::of(vec![layout.long_leases_until(hour).get()]), time).await?;
-    for listed in overdue.take_range(0) {
+    for listed in client.get(layout.long_leases_until(hour), time).await? {
         match client.call("/etcdserverpb.Lease/LeaseRevoke", &LeaseRequest { number: listed.lease }, time).await {
             Err(error) if lacks_lease(&error) => {}
             revoked => revoked?,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::client::{Client, TXN};
+use super::client::Client;
 use super::layout::Layout;
-use super::messages::{Alarms, LeaseRequest, Members, Range, Status, TimeToLive, Txn, TxnAnswer};
+use super::messages::{Alarms, LeaseRequest, Members, Range, Status, TimeToLive, Txn};
 use crate::store::{Cause, Finding, SavedResult};
 use crate::stores::coordination::{Listed, Reply};
 
@@ -18,13 +18,13 @@ const LONG_HISTORY: i64 = 10_000;
 pub(super) async fn keys(
     client: &Client,
     layout: &Layout,
-    (prefix, from): (&str, &str),
+    prefix: &str,
+    from: &str,
     time: Duration,
 ) -> Reply<(Vec<Listed>, Option<String>)> {
     let mut ranges = layout.nodes_from(prefix, from).into_iter();
     let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
-    let read = Txn::of(vec![Range { limit: PAGE, keys_only: true, ..range }.get()]);
-    let found = client.call::<TxnAnswer>(TXN, &read, time).await?.take_range(0);
+    let found = client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
     let mut keys: Vec<_> = found.iter().filter_map(|node| layout.key_of(str::from_utf8(&node.key).ok()?)).collect();
     keys.dedup();
     let next = match found.last().filter(|_| i64::try_from(found.len()) == Ok(PAGE)) {
@@ -38,13 +38,13 @@ pub(super) async fn keys(
 pub(super) async fn results(
     client: &Client,
     layout: &Layout,
-    (prefix, from): (&str, &str),
+    prefix: &str,
+    from: &str,
     time: Duration,
 ) -> Reply<(Vec<String>, Option<String>)> {
     let first = layout.result(prefix).key;
     let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
-    let read = Txn::of(vec![Range { limit: PAGE, keys_only: true, ..range }.get()]);
-    let found = client.call::<TxnAnswer>(TXN, &read, time).await?.take_range(0);
+    let found = client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
     let names: Vec<_> = found.iter().map(|result| String::from_utf8_lossy(&result.key)).collect();
     let next = names.last().filter(|_| i64::try_from(names.len()) == Ok(PAGE)).map(|last| format!("{last}\0"));
     let folder = layout.result("").key;
@@ -89,7 +89,7 @@ async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<F
         return Ok(Finding::error("compaction", "etcd has raised an alarm, and takes no writes", fix));
     }
     let first = Txn::of(vec![Range { revision: 1, ..layout.base() }.get()]);
-    Ok(match client.call::<TxnAnswer>(TXN, &first, time).await.map(|answer| answer.revision()) {
+    Ok(match client.txn(&first, time).await.map(|answer| answer.revision()) {
         Err(error) if error.is(Cause::Compacted) => Finding::ok("compaction", "the history is compacted"),
         Err(error) => return Err(error),
         Ok(revision) if revision < LONG_HISTORY => {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::batches::{Queue, Queued, Scope};
-use super::client::{Client, TXN, lacks_lease};
+use super::client::{Client, lacks_lease};
 use super::messages::{Op, Txn, TxnAnswer};
 use crate::clock::Time;
 use crate::store::StoreError;
@@ -145,7 +145,7 @@ impl Sender {
         let listings: BTreeMap<_, _> = batch.iter().flat_map(|request| request.listings.iter().cloned()).collect();
         let mut txn = Txn::of(batch.iter().flat_map(|request| request.operations.iter().cloned()).collect());
         txn.success.extend(listings.into_iter().map(|(key, lease)| Op::put(key, String::new(), lease)));
-        let answer: Reply<TxnAnswer> = self.client.call(TXN, &txn, time).await;
+        let answer = self.client.txn(&txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.last_unanswered.store(Time::now().as_nanos(), Ordering::Release);
         }

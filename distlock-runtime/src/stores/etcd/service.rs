@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::batches::Scope;
-use super::client::{Client, TXN};
+use super::client::Client;
 use super::layout::Layout;
 use super::leases::revoke_overdue;
 use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
@@ -75,9 +75,8 @@ impl Etcd {
 
     /// Reads a result. etcd doesn't tell its length before, but flow control bounds the bytes that are in flight.
     async fn download(&self, lock: &Lock<'_>) -> Reply<Option<KeyValue>> {
-        let read = Txn::of(vec![self.layout.result(lock.key).get()]);
-        let answer = self.client.call::<TxnAnswer>(TXN, &read, lock.timeout);
-        Ok(self.downloads.run(STREAM_WINDOW as usize, lock.timeout, answer).await?.take_range(0).pop())
+        let read = self.client.get(self.layout.result(lock.key), lock.timeout);
+        Ok(self.downloads.run(STREAM_WINDOW as usize, lock.timeout, read).await?.pop())
     }
 
     /// Changes a node that is still at its revision, and saves the lock's result. Returns the new revision.
@@ -110,7 +109,7 @@ impl Service for Etcd {
         let base = self.layout.base();
         let success = vec![Op::put(base.key.clone(), String::new(), 0)];
         let never = Txn { compare: vec![base.has_revision(-1)], success, failure: Vec::new() };
-        self.client.call::<TxnAnswer>(TXN, &never, lock.timeout).await.map(drop)
+        self.client.txn(&never, lock.timeout).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
@@ -189,11 +188,11 @@ impl Service for Etcd {
     }
 
     async fn keys(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
-        operator::keys(&self.client, &self.layout, (prefix, cursor), time).await
+        operator::keys(&self.client, &self.layout, prefix, cursor, time).await
     }
 
     async fn results(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
-        operator::results(&self.client, &self.layout, (prefix, cursor), time).await
+        operator::results(&self.client, &self.layout, prefix, cursor, time).await
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
