@@ -159,10 +159,10 @@ impl Member {
 
     async fn send<A: Message + Default>(&self, request: Builder, body: Bytes) -> Result<A, Failure> {
         let response = self.http.call(request, body).await.map_err(Failure::Broken)?;
-        let header = |name| response.headers.get(name).map(http::HeaderValue::as_bytes);
+        let header = |name| response.headers().get(name).map(http::HeaderValue::as_bytes);
         let code = header("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse().ok());
-        match code.filter(|_| response.status == StatusCode::OK) {
-            Some(0) => unframe(&response.body).and_then(|message| A::decode(message).ok()),
+        match code.filter(|_| response.status() == StatusCode::OK) {
+            Some(0) => unframe(response.body()).and_then(|message| A::decode(message).ok()),
             Some(code) => {
                 let message = percent_decode(header("grpc-message").unwrap_or_default()).decode_utf8_lossy().into();
                 return Err(Failure::Status { code, message });
@@ -170,7 +170,7 @@ impl Member {
             None => None,
         }
         .ok_or_else(|| {
-            Failure::Broken(broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status)))
+            Failure::Broken(broken(format!("its answer, with HTTP status {}, isn't one of etcd", response.status())))
         })
     }
 }

@@ -108,20 +108,20 @@ impl Api {
 
     pub(super) async fn call_path(&self, path: &str, call: Call) -> Reply<Option<Found>> {
         let mut response = self.send(path, &call).await?;
-        if response.status == StatusCode::UNAUTHORIZED {
+        if response.status() == StatusCode::UNAUTHORIZED {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
-        let object: Option<Value> = serde_json::from_slice(&response.body).ok();
+        let object: Option<Value> = serde_json::from_slice(response.body()).ok();
         let detail = |path| object.as_ref().and_then(|status| status.pointer(path)?.as_str());
-        match (response.status.as_u16(), &object) {
+        match (response.status().as_u16(), &object) {
             (404 | 409, _) if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
             (200..300, Some(object)) => {
                 let date =
-                    response.headers.get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+                    response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
                 Ok(Some(Found { object: object.clone(), date }))
             }
-            _ => Err(explain(&self.cluster.target, response.status, detail("/message").unwrap_or("no reason"))),
+            _ => Err(explain(&self.cluster.target, response.status(), detail("/message").unwrap_or("no reason"))),
         }
     }
 
@@ -136,13 +136,13 @@ impl Api {
             let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
             // The server ends a connection after a 401. After an error of its own, another server may do better.
             let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
-            if !response.as_ref().is_ok_and(|response| is_usable(response.status)) {
+            if !response.as_ref().is_ok_and(|response| is_usable(response.status())) {
                 connection.retire();
             }
             let may_repeat = match &response {
                 Ok(response) => {
-                    self.throttle.note(response.status, &response.headers);
-                    response.status == StatusCode::TOO_MANY_REQUESTS
+                    self.throttle.note(response.status(), response.headers());
+                    response.status() == StatusCode::TOO_MANY_REQUESTS
                 }
                 Err(broken) => broken.is_unprocessed,
             };

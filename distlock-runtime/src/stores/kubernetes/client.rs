@@ -76,7 +76,7 @@ impl Client {
         if idle.len() < MOST_CONNECTIONS {
             idle.push(sender);
         }
-        Ok(Response { status: head.status, headers: head.headers, body })
+        Ok(Response::from_parts(head, body))
     }
 
     /// Calls `on_event` when the watch has begun, and for each chunk. Returns the head of the answer when that ends.

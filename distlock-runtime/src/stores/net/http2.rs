@@ -10,7 +10,7 @@ use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::request::Builder;
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{Method, Request};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -48,12 +48,8 @@ pub(crate) struct Http2 {
 /// Ends with the connection.
 pub(crate) type Driver = JoinHandle<()>;
 
-pub(crate) struct Response {
-    pub(crate) status: StatusCode,
-    /// With the trailers.
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Vec<u8>,
-}
+/// A whole answer. Its headers include the trailers.
+pub(crate) type Response = http::Response<Vec<u8>>;
 
 /// Why a request has no answer.
 pub(crate) struct Broken {
@@ -164,11 +160,11 @@ impl Http2 {
     /// Sends a request, and reads its whole answer.
     pub(crate) async fn call(&self, request: Builder, body: Bytes) -> Result<Response, Broken> {
         let (response, _stream) = self.send(request, body, true).await?;
-        let (head, mut stream) = response.await.map_err(unsent)?.into_parts();
-        let mut response = Response { status: head.status, headers: head.headers, body: Vec::new() };
-        while read_into(&mut stream, &mut response.body).await? {}
-        response.headers.extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
-        Ok(response)
+        let (mut head, mut stream) = response.await.map_err(unsent)?.into_parts();
+        let mut body = Vec::new();
+        while read_into(&mut stream, &mut body).await? {}
+        head.headers.extend(stream.trailers().await.map_err(broken)?.unwrap_or_default());
+        Ok(Response::from_parts(head, body))
     }
 
     /// Begins a request. Unless `is_whole`, it goes on until both results are dropped.
