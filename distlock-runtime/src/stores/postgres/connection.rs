@@ -9,13 +9,12 @@ use tokio::sync::OnceCell;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
 use super::errors::explain;
 use super::limits::{Backend, Limits, settings, terminate};
-use super::queries::{COUNT, Query};
+use super::queries::{COUNT, Query, Values};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
@@ -154,12 +153,7 @@ impl Connection {
     }
 
     /// Sends a query as a transaction of its own, and waits for the answer. The commands that set its limits are pipelined with it.
-    pub(super) async fn ask(
-        &self,
-        query: &Query,
-        values: &[&(dyn ToSql + Sync)],
-        limits: Limits,
-    ) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Result<Vec<Row>, StoreError> {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
             let Some(session) = &self.session else {
@@ -187,13 +181,13 @@ impl Connection {
     pub(super) async fn ask_in_transaction(
         &self,
         query: &Query,
-        values: &[&(dyn ToSql + Sync)],
+        values: Values<'_>,
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         self.answer(self.send(query, values), time).await
     }
 
-    async fn send(&self, query: &Query, values: &[&(dyn ToSql + Sync)]) -> Result<Vec<Row>, Error> {
+    async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
         let Some(statement) = self.session.as_ref().and_then(|session| session.prepared.get(query.number?)) else {
             let typed: Vec<_> = values.iter().copied().zip(query.types.iter().cloned()).collect();
             return self.client.query_typed(&query.text, &typed).await;

@@ -12,13 +12,12 @@ use futures_util::future::{Either, select};
 use serde_json::Value;
 use tokio::time::sleep;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 
 use super::batch::MOST_MEMBERS;
 use super::limits::{Limits, SPLIT_LOCK_TIMEOUT};
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
-use super::queries::Query;
+use super::queries::{Query, Values};
 use crate::store::StoreError;
 
 /// A longer request gains nothing from a batch, and would delay the others.
@@ -29,7 +28,7 @@ impl Pools {
     pub(super) async fn query_once(
         self: &Arc<Self>,
         query: &Query,
-        values: &[&(dyn ToSql + Sync)],
+        values: Values<'_>,
         member: impl FnOnce() -> Value,
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {

@@ -11,12 +11,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 
 use super::errors::{is_connection_limit, is_lock_timeout};
 use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
 use super::pool::{Open, Pool, Pooled};
-use super::queries::Query;
+use super::queries::{Query, Values};
 use super::target::Target;
 use crate::store::StoreError;
 use crate::stores::net::reconnect;
@@ -75,7 +74,7 @@ impl Pools {
         &self,
         purpose: Purpose,
         query: &Query,
-        values: &[&(dyn ToSql + Sync)],
+        values: Values<'_>,
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         let send = async || match purpose {
@@ -95,7 +94,7 @@ impl Pools {
     pub(super) async fn query_alone(
         &self,
         query: &Query,
-        values: &[&(dyn ToSql + Sync)],
+        values: Values<'_>,
         mut limits: Limits,
     ) -> Result<Vec<Row>, StoreError> {
         let pool = self.pool()?;

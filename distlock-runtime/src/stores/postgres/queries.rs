@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{ToSql, Type};
 
 use crate::store::SHORT_RESULT;
 
@@ -16,6 +16,9 @@ const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMB
 
 /// How many queries a connection prepares.
 pub(super) const COUNT: usize = 18;
+
+/// The values for the parameters of a query.
+pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.

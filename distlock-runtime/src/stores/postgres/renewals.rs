@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use tokio::sync::oneshot;
-use tokio_postgres::types::ToSql;
 
 use super::answers::column;
 use super::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
@@ -70,8 +69,8 @@ impl Renewals {
             time = (time / 2).min(COMMAND_TIMEOUT);
         }
         let Renewal { keys, tokens, ttls, has_shared_locks } = renewal;
-        let values: [&(dyn ToSql + Sync); 4] = [keys, tokens, ttls, has_shared_locks];
-        let rows = connection.ask(query, &values, Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT }).await?;
+        let limits = Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT };
+        let rows = connection.ask(query, &[keys, tokens, ttls, has_shared_locks], limits).await?;
         column(&rows).map(HashSet::from_iter)
     }
 }

@@ -12,7 +12,6 @@ use futures_util::future::join4;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 
 use super::answers::{Answered, column};
 use super::batch::MOST_MEMBERS;
@@ -21,7 +20,7 @@ use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
 use super::pools::{Pools, Purpose};
-use super::queries::{Queries, Query};
+use super::queries::{Queries, Query, Values};
 use super::target::Target;
 use super::{cleaning, owner};
 use crate::store::{
@@ -63,12 +62,7 @@ impl PostgresStore {
         }
     }
 
-    async fn query(
-        &self,
-        query: &Query,
-        values: &[&(dyn ToSql + Sync)],
-        time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Result<Vec<Row>, StoreError> {
         self.pools.query(Purpose::Other, query, values, time).await
     }
 
@@ -79,7 +73,7 @@ impl PostgresStore {
         &self,
         locks: &[Lock<'_>],
         query: &Query,
-        values: &[&(dyn ToSql + Sync)],
+        values: Values<'_>,
         member: impl Fn() -> Value,
         time: Duration,
     ) -> Result<Vec<Row>, StoreError> {
@@ -101,9 +95,9 @@ impl PostgresStore {
             && !lock.mode.is_shared()
         {
             let (Lock { key, token, owner, idempotent, .. }, ttl) = (*lock, millis(lock.ttl));
-            let values: [&(dyn ToSql + Sync); 5] = [&key, &token, &owner, &ttl, &idempotent];
+            let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
             let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
-            let rows = self.query_for(locks, &self.queries.acquire, &values, member, lock.timeout).await?;
+            let rows = self.query_for(locks, &self.queries.acquire, values, member, lock.timeout).await?;
             let row = Answered(rows.first());
             if let Some(result) = self.result_in(&row, lock).await? {
                 return Ok(Reply::Done(result));
@@ -129,7 +123,7 @@ impl PostgresStore {
             if waits { waiter_timeout(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
         let (owner, mode, ttl, patience) =
             (owner::stored(lock), mode_code(lock.mode), millis(lock.ttl), millis(patience));
-        let values: [&(dyn ToSql + Sync); 8] = [&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
+        let values: Values<'_> = &[&keys, &tokens, &owner, &mode, &ttl, &idempotent, &waits, &patience];
         // A batch grants these together. It makes no fencing token for them, and looks for no result.
         let is_plain_share = locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
@@ -140,7 +134,7 @@ impl PostgresStore {
         };
         let polls = waits && !self.waiters.wakeups.may_come();
         let query = if polls { &self.queries.poll } else { &self.queries.ask };
-        let rows = self.query_for(locks, query, &values, member, lock.timeout).await?;
+        let rows = self.query_for(locks, query, values, member, lock.timeout).await?;
         let row = Answered(rows.first());
         if let Some(result) = self.result_in(&row, locks.iter().find(|lock| lock.idempotent).unwrap_or(lock)).await? {
             return Ok(Reply::Done(result));
@@ -174,8 +168,8 @@ impl PostgresStore {
         let (None, Some(bytes)) = (row.get::<String>("result")?, row.get::<i32>("result_bytes")?) else {
             return row.get("result");
         };
-        let values: [&(dyn ToSql + Sync); 1] = [&lock.key];
-        let read = self.query_for(&[], &self.queries.download, &values, || json!({ "key": lock.key }), lock.timeout);
+        let values: Values<'_> = &[&lock.key];
+        let read = self.query_for(&[], &self.queries.download, values, || json!({ "key": lock.key }), lock.timeout);
         let pool = self.pools.pool()?;
         let rows = Box::pin(pool.downloads.run(bytes.unsigned_abs() as usize, lock.timeout, read)).await?;
         Answered(rows.first()).get("result")
@@ -287,8 +281,8 @@ impl Store for PostgresStore {
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
-            let values: [&(dyn ToSql + Sync); 4] = [&vec![""], &vec![""], &vec![0_i64], &true];
-            self.pools.query(Purpose::Renewal, &self.queries.renew, &values, lock.timeout).await.map(drop)
+            let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
+            self.pools.query(Purpose::Renewal, &self.queries.renew, values, lock.timeout).await.map(drop)
         })
     }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use tokio_postgres::types::ToSql;
 
 use super::{PostgresStore, millis};
 use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError, is_mark};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
+use crate::stores::postgres::queries::Values;
 use crate::stores::postgres::renewal_queue::Renewal;
 
 impl PostgresStore {
@@ -22,9 +22,8 @@ impl PostgresStore {
         self.renew_together(plain, answer).await;
         for (index, lock) in saving {
             let Some(Save { result, keep, late }) = lock.save else { continue };
-            let values: [&(dyn ToSql + Sync); 6] =
-                [&lock.key, &lock.token, &millis(lock.ttl), &result, &millis(keep), &late];
-            let saved = within(lock.timeout, self.query(&self.queries.renew_saving, &values, lock.timeout)).await;
+            let values: Values<'_> = &[&lock.key, &lock.token, &millis(lock.ttl), &result, &millis(keep), &late];
+            let saved = within(lock.timeout, self.query(&self.queries.renew_saving, values, lock.timeout)).await;
             let saved = saved.and_then(|rows| column::<bool>(&rows));
             answer(index, saved.map(|saved| if saved.contains(&true) { Renewed::Extended } else { Renewed::Lost }));
         }
@@ -104,19 +103,19 @@ impl PostgresStore {
             if result.is_some() && is_mark(lock.key) {
                 self.query(&self.queries.replace_mark, &[&lock.key, &lock.token, &result, &keep], time).await?;
             }
-            let values: [&(dyn ToSql + Sync); 5] = [&lock.key, &lock.token, &result, &keep, in_doubt];
+            let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep, in_doubt];
             let member = || json!({ "key": lock.key, "token": lock.token, "result": result, "keep": keep, "in_doubt": in_doubt });
             let query = match result {
                 Some(_) => &self.queries.release_saving,
                 None if lock.mode.is_shared() => &self.queries.release_share,
                 None => &self.queries.release,
             };
-            let rows = self.pools.query_once(query, &values, member, time).await?;
+            let rows = self.pools.query_once(query, values, member, time).await?;
             return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
         }
         let (keys, tokens) = keys_and_tokens(locks);
-        let values: [&(dyn ToSql + Sync); 3] = [&keys, &tokens, &in_doubt];
-        let rows = self.pools.query_once(&self.queries.release_several, &values, Value::default, time).await?;
+        let values: Values<'_> = &[&keys, &tokens, &in_doubt];
+        let rows = self.pools.query_once(&self.queries.release_several, values, Value::default, time).await?;
         Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
     }
 }
