@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::Row;
 
@@ -18,6 +17,7 @@ use super::pool::{Open, Pool, Pooled};
 use super::queries::{Query, Values};
 use super::target::Target;
 use crate::store::StoreError;
+use crate::stores::net::link::Task;
 use crate::stores::net::reconnect;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::RwLock;
@@ -48,7 +48,7 @@ struct OfRuntime {
     id: runtime::Id,
     /// A task of the runtime owns it, so it's gone when the runtime has ended. Another runtime may get the same id then.
     pool: Weak<Pool>,
-    task: AbortHandle,
+    _task: Task,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -256,9 +256,9 @@ impl Pools {
         Ok(known(&pools).unwrap_or_else(|| {
             let size = if task::is_watchdog() { (self.size / 2).max(2) } else { self.size };
             let pool = Arc::new(Pool::new(size, task::is_watchdog()));
-            let task = runtime.spawn(keep_shrinking(pool.clone())).abort_handle();
+            let task = Task::of(&runtime.spawn(keep_shrinking(pool.clone())));
             pools.retain(|known| known.pool.strong_count() > 0);
-            pools.push(OfRuntime { id: runtime.id(), pool: Arc::downgrade(&pool), task });
+            pools.push(OfRuntime { id: runtime.id(), pool: Arc::downgrade(&pool), _task: task });
             pool
         }))
     }
@@ -272,11 +272,5 @@ async fn keep_shrinking(pool: Arc<Pool>) {
     loop {
         sleep(UPKEEP).await;
         pool.shrink();
-    }
-}
-
-impl Drop for OfRuntime {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
