@@ -14,13 +14,12 @@ pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
     format!("{}\n{}", save.keep.as_millis(), save.result).into_bytes()
 }
 
-/// Returns `None` if the result's time is over. What can't be read stays a result, so that no function runs again for it.
-fn decode(session: &Session, data: &[u8], stat: &Stat) -> Option<String> {
+/// Returns a result and its end, or `None` if its time is over. What can't be read stays a result, so that no function runs again for it.
+fn decode(session: &Session, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
     let text = String::from_utf8_lossy(data);
-    match split(&text) {
-        Some((keep, result)) => (session.age(stat) <= keep).then(|| result.to_owned()),
-        None => Some(text.into_owned()),
-    }
+    let Some((keep, result)) = split(&text) else { return Some((text.into_owned(), SavedResult::lasting(None))) };
+    let left = keep.checked_sub(session.age(stat))?;
+    Some((result.to_owned(), SavedResult::lasting(Some(left))))
 }
 
 fn split(text: &str) -> Option<(Duration, &str)> {
@@ -33,12 +32,11 @@ pub(super) async fn length(session: &Session, path: &str) -> Result<Option<usize
 
 /// Returns the result unless its time is over, and when that will be.
 pub(super) async fn read(session: &Session, path: &str) -> Result<Option<(String, SavedResult)>, Error> {
-    let (data, stat) = match session.client.get_data(path).await {
-        Err(Error::NoNode) => return Ok(None),
-        found => found?,
-    };
-    let left = split(&String::from_utf8_lossy(&data)).map(|(keep, _)| keep.saturating_sub(session.age(&stat)));
-    Ok(decode(session, &data, &stat).map(|result| (result, SavedResult::lasting(left))))
+    match session.client.get_data(path).await {
+        Ok((data, stat)) => Ok(decode(session, &data, &stat)),
+        Err(Error::NoNode) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 pub(super) async fn create_folder(session: &Session, folder: &str) -> Result<(), Error> {
