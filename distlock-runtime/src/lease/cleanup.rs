@@ -84,8 +84,7 @@ impl Releases {
             subject.result_lost("the lock was lost before, and another call has taken it");
         }
         let Some((retention, holder)) = leftover.holder.take() else {
-            // A release that is repeated has nothing left to save.
-            leftover.acquisition = acquisition.saving(None);
+            leftover.forget_result();
             return ControlFlow::Continue(());
         };
         drop(retention);

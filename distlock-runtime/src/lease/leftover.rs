@@ -101,6 +101,12 @@ impl Leftover {
         Leftover { holder: Some((retention, saved)), ..Leftover::new(acquisition) }
     }
 
+    /// Notes that the result is saved or given up. What is left is a plain release, which is repeated for one ttl at most.
+    pub(super) fn forget_result(&mut self) {
+        self.acquisition = self.acquisition.saving(None);
+        self.expires = Time::now().saturating_add(self.acquisition.request.terms.ttl);
+    }
+
     /// An outage that holds the first attempt back counts as its failure.
     pub(super) fn delay(&mut self) {
         if self.streak == Streak::Unanswered(0) {

@@ -197,3 +197,36 @@ fn a_late_save_goes_before_the_retry_in_another_process() {
         retry.await.unwrap().expect("the function ran again");
     });
 }
+
+#[cfg(feature = "idempotent")]
+fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError>> {
+    locks.lock("k").ttl(ms(3_000)).idempotent(ms(3_600_000)).run(work(ms(10)))
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
+    with_slow_store(async |locks, store| {
+        // Each failed save is followed by a renewal of its own, with the short timeout of a call. Only the watchdog's arrive here.
+        store.lose_all(|method, lock| lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000));
+        save_result(&locks).await.unwrap();
+        let other = LockManager::builder().store(store).build().await.unwrap();
+        for _ in 0..20 {
+            sleep(ms(500)).await;
+            assert!(save_result(&other).await.is_err_and(|error| error.is_busy()), "free at {:?}", age());
+        }
+    });
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn a_release_after_a_saved_result_is_repeated_for_one_ttl() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|method, _| method == "release");
+        save_result(&locks).await.unwrap();
+        sleep(ms(60_000)).await;
+        store.take_requests();
+        sleep(ms(60_000)).await;
+        assert_eq!(store.take_requests(), []);
+    });
+}

@@ -27,9 +27,14 @@ pub(super) struct SlowStore {
     latency: Arc<Mutex<Duration>>,
     /// The method whose next request gets lost.
     lost: Arc<Mutex<Option<&'static str>>>,
+    /// Decides which further requests get lost.
+    loses: Arc<Mutex<Option<Filter>>>,
     /// The method and the token of each request.
     requests: Arc<Mutex<Vec<(&'static str, String)>>>,
 }
+
+/// Selects requests by their method and their first lock.
+type Filter = fn(&str, &Lock<'_>) -> bool;
 
 pub(super) fn with_slow_store(script: impl AsyncFn(LockManager, SlowStore)) {
     scenario(async |_, _| {
@@ -53,6 +58,10 @@ impl SlowStore {
         *self.lost.lock().unwrap() = Some(method);
     }
 
+    pub(super) fn lose_all(&self, filter: Filter) {
+        *self.loses.lock().unwrap() = Some(filter);
+    }
+
     pub(super) fn take_requests(&self) -> Vec<(&'static str, String)> {
         std::mem::take(&mut self.requests.lock().unwrap())
     }
@@ -65,7 +74,8 @@ impl SlowStore {
     ) -> Result<T, StoreError> {
         self.requests.lock().unwrap().push((method, locks[0].token.to_owned()));
         let (store, sent, is_spared) = (self.clone(), owned(locks), locks[0].key.starts_with('b'));
-        let is_lost = self.lost.lock().unwrap().take_if(|lost| *lost == method).is_some();
+        let is_lost = self.lost.lock().unwrap().take_if(|lost| *lost == method).is_some()
+            || self.loses.lock().unwrap().is_some_and(|loses| loses(method, &locks[0]));
         let request = here().spawn(async move {
             if is_lost {
                 pending::<()>().await;
