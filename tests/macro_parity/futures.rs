@@ -31,7 +31,7 @@ async fn body_with_or_else<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
-/// In a debug build a locked future has its body on the heap, and is smaller than the plain one.
+/// A locked future has its body on the heap, so it may be smaller than the plain one.
 #[test]
 fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
     let sizes = [
@@ -43,6 +43,61 @@ fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
     for (plain, locked) in sizes {
         assert!(locked < plain + 1_500, "a future of {plain} bytes has {locked} with its lock");
     }
+}
+
+const ARGUMENT_BYTES: usize = 16 << 10;
+
+/// Writes functions of which each awaits the next, and uses a large argument afterwards. The last returns an address on the stack.
+macro_rules! nested {
+    ($(#[$attribute:meta])? $name:ident $(, $rest:ident)+) => {
+        $(#[$attribute])?
+        async fn $name(bytes: [u8; ARGUMENT_BYTES]) -> Result<usize, LockError> {
+            let address = nested!(@first $($rest)+)(bytes).await;
+            std::hint::black_box(&bytes);
+            address
+        }
+        nested!($(#[$attribute])? $($rest),+);
+    };
+    ($(#[$attribute:meta])? $name:ident) => {
+        async fn $name(_: [u8; ARGUMENT_BYTES]) -> Result<usize, LockError> {
+            std::future::ready(Ok(stack_address())).await
+        }
+    };
+    (@first $name:ident $($rest:ident)*) => { $name };
+}
+
+nested!(plain_1, plain_2, plain_3, plain_4, plain_5, plain_6, plain_7, plain_end);
+nested!(
+    #[distributed_lock(key = "stack", global)]
+    locked_1,
+    locked_2,
+    locked_3,
+    locked_4,
+    locked_5,
+    locked_6,
+    locked_7,
+    locked_end
+);
+
+#[inline(never)]
+fn stack_address() -> usize {
+    let local = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&local)).addr()
+}
+
+#[test]
+fn nested_calls_need_no_more_than_twice_the_stack_of_plain_ones() {
+    async fn depth(call: impl Future<Output = Result<usize, LockError>>) -> usize {
+        stack_address() - Box::pin(call).await.unwrap()
+    }
+    let measure = || {
+        let plain = block_on(Box::pin(depth(plain_1([0; ARGUMENT_BYTES]))));
+        let locked = block_on(LockManager::in_memory().scope(Box::pin(depth(locked_1([0; ARGUMENT_BYTES])))));
+        (plain, locked)
+    };
+    let (plain, locked) = std::thread::Builder::new().stack_size(64 << 20).spawn(measure).unwrap().join().unwrap();
+    println!("stack of seven nested calls: {plain} bytes, and {locked} with locks");
+    assert!(locked < 2 * plain.max(14 * ARGUMENT_BYTES), "{plain} bytes, and {locked} with locks");
 }
 
 /// Ambiguous for what is `Send`, and so it compiles only for what is not.

@@ -17,10 +17,9 @@ pub(crate) fn run<F: Future, G, S>(
     body: F,
     settle: Fallback<F::Output, G>,
 ) -> impl Future<Output = F::Output> {
-    // A debug build copies a future onto the stack at every step that hands it on. Each nested call would multiply that.
-    #[cfg(debug_assertions)]
-    let body = Box::pin(body);
-    Run { function: Function::new(body, settle), lifecycle }
+    // Each step that hands a future on may copy it onto the stack. Without the box, a future would contain those of all its nested calls,
+    // and the stack would grow with the square of their depth.
+    Run { function: Function::new(Box::pin(body), settle), lifecycle }
 }
 
 pin_project! {
