@@ -12,6 +12,7 @@ use distlock::{LockError, LockManager};
 use crate::calls::FOR_EVER;
 use crate::fixture::LONG;
 
+#[cfg(feature = "redis")]
 async fn stored(locks: &LockManager, key: &str) -> serde_json::Value {
     serde_json::from_str(&locks.store().result(Lock::new(key, "", LONG)).await.unwrap().unwrap()).unwrap()
 }

@@ -81,7 +81,9 @@ async fn every_other_end_leaves_a_doubt(cx: &Context) {
     leave_in_doubt(cx.locks.lock("error")).await;
     assert_eq!(doubted(cx.other.lock("error")).await, "ours");
 
-    assert!(tokio::spawn(charge(cx.locks.lock("panic"), must_not_run())).await.unwrap_err().is_panic());
+    // This panic prints nothing, so it can't be taken for a failure.
+    let panics = async { std::panic::resume_unwind(Box::new(())) }.boxed();
+    assert!(tokio::spawn(charge(cx.locks.lock("panic"), panics)).await.unwrap_err().is_panic());
     let body = Body::default();
     poll_until(charge(cx.locks.lock("drop"), body.returns(1)), body.started()).await;
     let stopped = cx.manager().await;

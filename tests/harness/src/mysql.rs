@@ -42,9 +42,11 @@ impl Mysql {
                 "--innodb-log-file-size=32M",
             ),
         };
-        let mut command = Command::new(installer);
+        let mut command = Command::new(&installer);
         command.args(words(&format!("{common} {install}"))).stdin(Stdio::null());
-        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap();
+        let output =
+            output.unwrap_or_else(|error| panic!("`{installer}` can't be started: {error}; check DISTLOCK_MYSQLD"));
         assert!(output.status.success(), "{output:?}");
         let line = format!(
             "{common} {own} --bind-address=127.0.0.1 --port={port} --socket={path}/socket --skip-name-resolve \

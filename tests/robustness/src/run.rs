@@ -41,7 +41,11 @@ const FINISHERS: usize = 8;
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
     let seed = settings.seed.unwrap_or_else(|| fastrand::u64(..100_000));
     let topologies = settings.topologies();
-    println!("NOTE seed {seed}; {} topologies, {:.0} s each", topologies.len(), topologies[0].1.as_secs_f64());
+    println!(
+        "NOTE seed {seed}; topologies: {}, for {:.0} s each; tests/robustness/README.md explains these notes",
+        topologies.len(),
+        topologies[0].1.as_secs_f64()
+    );
     let mut verdicts = Vec::new();
     for (topology, time) in topologies {
         let begin = Instant::now();

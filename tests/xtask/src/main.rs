@@ -19,7 +19,7 @@ Usage: cargo xtask <command>
   test all <part>
             one part of that: stores, lints or promises
   test <store>
-            the tests and random faults of memory, file, redis, postgres, mysql, etcd, zookeeper or kubernetes
+            the tests and random faults of memory, file, redis, postgres, mysql (on MariaDB), etcd, zookeeper or kubernetes
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks. CONTRIBUTING.md lists them
   plant [<text>]
@@ -38,10 +38,16 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments.as_slice() {
+        [] | ["help" | "--help" | "-h", ..] | ["test" | "plant", .., "--help" | "-h"] => {
+            println!("{HELP}");
+            Ok(())
+        }
         ["test"] => run::timed("test", steps::quick).map(|()| steps::report_left_out()),
         ["test", "all"] => run::timed("test all", steps::all),
-        ["test", "all", part] => run::timed(part, || steps::part(part)),
-        ["test", store] => run::timed("test", || steps::store(store)),
+        ["test", "all", part] | ["test", part @ ("stores" | "lints" | "promises")] => {
+            run::timed(part, || steps::part(part))
+        }
+        ["test", store] => run::timed(&format!("test {store}"), || steps::store(store)),
         ["full"] => run::timed("full", steps::full),
         ["new-seeds"] => run::timed("new seeds", steps::new_seeds),
         ["plant"] => plant::all(""),
@@ -49,10 +55,6 @@ fn main() -> ExitCode {
         ["needs"] => needs::install(STORES),
         ["robustness", options @ ..] => needs::install(STORES).and_then(|()| steps::robustness(options)),
         ["compare", options @ ..] => steps::compare(options),
-        [] | ["help" | "--help" | "-h"] => {
-            println!("{HELP}");
-            Ok(())
-        }
         _ => Err(format!("unknown command `{}`\n\n{HELP}", arguments.join(" "))),
     };
     match outcome {

@@ -66,12 +66,15 @@ const NEEDS: &[Need] = &[
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     let mut wanted = missing(users);
-    if !is_ci && !runs("micromamba", "--version") {
+    if !runs("micromamba", "--version") {
         wanted.retain(|(_, users, source)| {
-            !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
+            is_ci || !matches!(source, Conda(..)) || !users.iter().any(|user| STORES.contains(user))
         });
         if wanted.iter().any(|(.., source)| matches!(source, Conda(..))) {
-            return Err("the lint tools and the older compilers come from conda-forge; install micromamba".to_owned());
+            return Err(
+                "the lint tools, the older compilers and some servers come from conda-forge; install micromamba"
+                    .to_owned(),
+            );
         }
     }
     if wanted.is_empty() {

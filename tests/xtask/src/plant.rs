@@ -12,7 +12,14 @@ const FAULTS: &str = include_str!("faults.txt");
 
 /// Plants each fault whose block contains `filter`. Fails if any of them isn't found.
 pub(crate) fn all(filter: &str) -> Result<(), String> {
-    needs::install(STORES)?;
+    let mut faults = faults()?;
+    faults.retain(|lines| lines.iter().any(|line| line.contains(filter)));
+    if faults.is_empty() {
+        return Err(format!("no fault contains `{filter}`"));
+    }
+    // The other faults are found by tests that need at most a Redis.
+    let needs_all = faults.iter().any(|[.., test]| test.contains("--all-features"));
+    needs::install(if needs_all { STORES } else { &["quick"] })?;
     let copy = Path::new(TARGET).join("planted");
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
     // The harness finds the servers from conda-forge below the copy's own folder.
@@ -20,11 +27,6 @@ pub(crate) fn all(filter: &str) -> Result<(), String> {
     if tools.symlink_metadata().is_err() {
         fs::create_dir_all(copy.join("target")).map_err(|why| format!("{}: {why}", copy.display()))?;
         succeed(Command::new("ln").arg("-s").arg(Path::new(TARGET).join("tools")).arg(tools))?;
-    }
-    let mut faults = faults()?;
-    faults.retain(|lines| lines.iter().any(|line| line.contains(filter)));
-    if faults.is_empty() {
-        return Err(format!("no fault contains `{filter}`"));
     }
     for [.., test] in &faults {
         expect(&copy, test, "ok")?;

@@ -194,8 +194,8 @@ pub(crate) fn store(store: &str) -> Result<(), String> {
     let test = format!("cargo test --quiet --features={features}");
     in_order(&[
         ("build", &format!("cargo build --features={features} --test behavior --test it --bin distlock-robustness")),
-        ("unit tests", &format!("{test} --lib -- stores::{store}::")),
-        ("behaviour suite", &format!("BEHAVIOR_STORE={store} BEHAVIOR_SAMPLE=true {test} --test behavior")),
+        ("unit tests", &format!("cargo test --features={features} --lib -- --quiet stores::{store}::")),
+        ("behaviour suite", &format!("BEHAVIOR_STORE={store} {test} --test behavior")),
         ("tests", &skip_missing(format!("{test} --test it -- {it}"), &[store])),
     ])?;
     random_faults(topologies, FIXED_SEED)?;
