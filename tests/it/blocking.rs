@@ -94,3 +94,17 @@ async fn a_tool_that_returns_early_leaves_no_lock(#[case] store: impl Future<Out
         assert!(ended.status.success() && !store.is_locked("import").await, "run {run}: {}", ended.output);
     }
 }
+
+#[test]
+fn a_call_leaves_the_unpark_token_of_its_thread() {
+    let locks = LockManager::in_memory();
+    let _held = locks.lock("k").acquire_blocking().unwrap();
+    let (ends, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        std::thread::current().unpark();
+        assert!(locks.lock("k").wait(std::time::Duration::from_millis(20)).acquire_blocking().is_err());
+        std::thread::park();
+        ends.send(()).unwrap();
+    });
+    ended.recv_timeout(crate::fixture::LONG).expect("`park` returns");
+}

@@ -6,9 +6,8 @@
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Condvar};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -21,7 +20,9 @@ use super::guard::LockGuard;
 use super::lifecycle::{Body, Ended, Prepared, free, with_steps};
 use super::outcome::Fallback;
 use super::run::Function;
+use crate::error::invalid;
 use crate::request::Acquisition;
+use crate::sync::Mutex;
 use crate::task::IoThread;
 use crate::{Lease, LockError};
 
@@ -84,7 +85,8 @@ impl Engine {
         self.watchdog.ensure_not_forked()?;
         // In the destructor of a thread-local, `enter` would panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
-            return Err(LockError::ShuttingDown);
+            let reason = "a call can't begin in the destructor of a thread-local value; make it before the thread ends";
+            return Err(invalid("blocking", reason));
         }
         if let Some(thread) = self.blocking_thread.get() {
             return Ok(&thread.runtime);
@@ -96,20 +98,36 @@ impl Engine {
 
 fn park_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let parker = Arc::new(Parker::default());
+    let waker = Waker::from(parker.clone());
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,
-            Poll::Pending => thread::park_timeout(LONGEST_PARK),
+            Poll::Pending => parker.park(),
         }
     }
 }
 
-struct Unpark(Thread);
+/// Blocks a thread until it is woken. `thread::park` would use up an `unpark` that is meant for the application's code.
+#[derive(Default)]
+struct Parker {
+    is_woken: Mutex<bool>,
+    changed: Condvar,
+}
 
-impl Wake for Unpark {
+impl Parker {
+    fn park(&self) {
+        let woken = self.changed.wait_timeout_while(self.is_woken.lock(), LONGEST_PARK, |is_woken| !*is_woken);
+        if let Ok((mut is_woken, _)) = woken {
+            *is_woken = false;
+        }
+    }
+}
+
+impl Wake for Parker {
     fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        *self.is_woken.lock() = true;
+        self.changed.notify_one();
     }
 }
 
