@@ -1,6 +1,9 @@
-//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601.
+//! Durations as people write them: `30s`, `1m 30s`, `1.5h`, `1H`, and `PT10M` of ISO 8601. The feature `cron` adds cron expressions.
 //!
 //! An error says what is wrong and how to fix it, as the end of a sentence whose subject is the text: "lacks a unit; write ..".
+
+#[cfg(feature = "cron")]
+pub mod cron;
 
 use std::time::Duration;
 
@@ -79,7 +82,7 @@ fn term(text: &str) -> Result<Duration, String> {
     let unit = text.trim_matches(|c: char| !c.is_alphabetic());
     // To humantime that is a month, and in ISO 8601's `PT10M` a minute.
     if unit == "M" {
-        return Err("has the unknown unit `M`; write `m` for minutes".to_owned());
+        return Err("has the unknown unit `M`; write `m` for minutes, or `month`".to_owned());
     }
     humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
         DurationError::UnknownUnit { value, .. } if unit.is_empty() => {

@@ -6,8 +6,10 @@ use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Expr, Ident, Lit, Pat, Token, token};
 
+use crate::duration::millis;
 use crate::mistakes::Mistakes;
 use crate::names::{LOCK, Names, example};
+use crate::options::seems_cron;
 
 #[derive(Default)]
 pub(crate) struct Args {
@@ -149,10 +151,14 @@ impl Args {
 
     fn read_one(&mut self, names: &Names, input: ParseStream<'_>) -> syn::Result<()> {
         if input.peek(Lit) {
-            self.key.spoil();
             let value: Lit = input.parse()?;
-            let shown = value.to_token_stream();
-            let message = format!("arguments have names here; write `key = {shown}`");
+            let name = match &value {
+                Lit::Str(text) if names.has("cron") && seems_cron(&text.value()) => "cron",
+                Lit::Str(text) if names.has("every") && millis(&text.value()).is_ok() => "every",
+                _ => "key",
+            };
+            self.spoil(names, &Ident::new(name, value.span()));
+            let message = format!("arguments have names here; write `{name} = {}`", value.to_token_stream());
             return Err(Error::new_spanned(value, message));
         }
         // A raw spelling is of the same name.

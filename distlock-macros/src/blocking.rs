@@ -14,7 +14,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) {
         (Slot::Empty, Shape::Blocking) if seems_future(&function.sig.output) => {
             let message = format!(
                 "a function that returns its future must say so in its return type; write `async fn {name}`, or return \
-                 `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`"
+                 `impl Future<Output = ..>`, `Pin<Box<dyn Future<Output = ..>>>` or `BoxFuture<..>`; if it returns no future, add `blocking`"
             );
             args.mistakes.under(&function.sig.fn_token, message);
         }

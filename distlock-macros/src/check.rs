@@ -251,7 +251,7 @@ pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -
             )
         }
         (Some(ident), _) => return Ok(ident.clone()),
-        (None, Some(Literal { lit: Lit::Str(text), .. })) if millis(&text.value()).is_ok() => format!(
+        (None, Some(Literal { lit: Lit::Str(text), .. })) if name != "due" && millis(&text.value()).is_ok() => format!(
             "`{name}` takes a name for a variable; to set how long the lock is leased, write `ttl = \"{}\"`",
             text.value()
         ),

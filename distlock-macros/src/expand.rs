@@ -13,7 +13,7 @@ use crate::gate::Gated;
 use crate::mentions::Mentions;
 use crate::params::{self, Param};
 use crate::returning::{self, Shape};
-use crate::{detach, types};
+use crate::{detach, neighbours, types};
 
 // Input:
 //     #[distributed_lock(key = "order:<id>", ttl = "30s", lease = lease)]
@@ -46,14 +46,14 @@ use crate::{detach, types};
 // constant of that name.
 pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> TokenStream {
     let used = used(&function, spec, lower);
-    let params = params::name_all(&mut function.sig);
+    let on_drop = detach::requested(spec, lower);
+    let (params, warning) = neighbours::params(&mut function, &spec.krate, on_drop.is_some());
     let seen = params::seen(&params, &function.hidden);
     let output = output(&function);
     let mut leases = Vec::new();
     for spec in [spec].into_iter().chain(lower) {
         leases.push(bind_leases(&mut function, spec));
     }
-    let on_drop = detach::requested(spec, lower);
     let mut inner = match function.shape {
         Shape::Async | Shape::Blocking => block(&function, &params, &used, spec, lower),
         Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, on_drop.is_some()),
@@ -83,7 +83,8 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     let (call, run) =
         locked(&function, &seen, spec, leases.first().map_or(&[], Vec::as_slice), &nested, on_drop.is_some());
     let run = finish_on_drop(run, on_drop, &spec.krate);
-    let mut body = quote!(#call #run #awaited);
+    let no_future = no_future(&function, &spec.krate);
+    let mut body = quote!(#warning #no_future #call #run #awaited);
     if function.shape == Shape::Boxed {
         let private = private(&spec.krate, output);
         body = quote_spanned!(output=> #private::Box::pin({ #body }));
@@ -91,6 +92,18 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     let body = braces(&function, body);
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(Span::mixed_site()=> #(#attrs)* #vis #sig #body)
+}
+
+/// Has the compiler refuse a `blocking` function that returns a future under another name. That future would run without the lock.
+fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
+    let ReturnType::Type(_, ty) = &function.sig.output else { return None };
+    // An `impl Trait` can't be named. If it is a future, the function isn't `blocking`.
+    let is_named = matches!(**ty, Type::Path(_) | Type::Group(_))
+        && returned(function)?.to_token_stream().to_string() == ty.to_token_stream().to_string();
+    let (place, private) = (output(function), private(krate, output(function)));
+    (function.shape == Shape::Blocking && is_named).then(|| {
+        quote_spanned!(place=> { use #private::AnyValue as _; #private::no_future(#private::Probe::<#ty>::NEW.kind()) };)
+    })
 }
 
 fn gated<'a>(function: &Function, params: &'a [Param], krate: &Path) -> Gated<'a> {
@@ -170,12 +183,13 @@ fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     if !spec.is_idempotent() || spec.lease.is_some() {
         return None;
     }
-    let transaction = function.sig.inputs.iter().find_map(|input| match input {
-        FnArg::Typed(parameter) => types::transaction(&parameter.ty),
+    let (transaction, attrs) = function.sig.inputs.iter().find_map(|input| match input {
+        FnArg::Typed(parameter) => Some((types::transaction(&parameter.ty)?, &parameter.attrs)),
         FnArg::Receiver(_) => None,
     })?;
     let (place, private) = (transaction.span(), private(&spec.krate, transaction.span()));
-    Some(quote_spanned!(place=> #private::result_survives_rollback();))
+    let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
+    Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))
 }
 
 fn run(function: &Function, spec: &Spec, inner: &TokenStream, may_detach: bool) -> TokenStream {

@@ -59,8 +59,7 @@ impl Function {
     ///
     /// Left in place, each would be expanded after this one, around it: the last one written would be the outermost lock.
     pub(crate) fn take_locks(&mut self) -> Vec<TokenStream> {
-        let is_ours =
-            |attr: &Attribute| attr.path().segments.last().is_some_and(|last| last.ident == "distributed_lock");
+        let is_ours = |attr: &Attribute| is_called(attr, "distributed_lock");
         let (ours, others) = std::mem::take(&mut self.attrs).into_iter().partition(is_ours);
         self.attrs = others;
         let ours: Vec<Attribute> = ours;
@@ -86,10 +85,14 @@ impl Function {
         params.chain(hidden.filter(|name| !params::is_capital(name)))
     }
 
-    /// The parameters, if an attribute of others stands between ours and the function: it may use any of them.
+    /// Whether an attribute of others stands between ours and the function. It sees what we write.
+    pub(crate) fn has_foreign_attribute(&self) -> bool {
+        self.attrs.iter().any(is_foreign)
+    }
+
+    /// The parameters, if there is such an attribute: it may use any of them.
     pub(crate) fn used_by_others(&self) -> TokenStream {
-        let any = self.attrs.iter().any(is_foreign);
-        let names = self.bindings().filter(|_| any);
+        let names = self.bindings().filter(|_| self.has_foreign_attribute());
         quote!(#(#names),*)
     }
 
@@ -124,6 +127,10 @@ impl Function {
     pub(crate) fn name(&self) -> Ident {
         self.sig.ident.unraw()
     }
+}
+
+pub(crate) fn is_called(attr: &Attribute, name: &str) -> bool {
+    attr.path().segments.last().is_some_and(|last| last.ident == name)
 }
 
 /// Inside the body it would be an attribute of an inner block, where none may be.
@@ -169,12 +176,12 @@ fn starts_function(input: ParseStream<'_>) -> bool {
 fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
     let name = &sig.ident;
     if let Some(constness) = &sig.constness {
-        let message = "a `const fn` can't wait for a lock; remove `const` and make it an `async fn`";
+        let message = "a `const fn` can't wait for a lock; remove `const`";
         return Err(Error::new_spanned(constness, message));
     }
     if let Some(abi) = &sig.abi {
         let message = format!(
-            "an `extern` function can't be locked; lock an `async fn` that does the work, and call that from `{name}`"
+            "an `extern` function can't be locked; lock a Rust function that does the work, and call that from `{name}`"
         );
         return Err(Error::new_spanned(abi, message));
     }

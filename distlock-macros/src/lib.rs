@@ -28,11 +28,12 @@ mod expand;
 mod call;
 mod scheduled;
 mod params;
+mod neighbours;
 mod mentions;
 mod types;
 
 use proc_macro2::TokenStream;
-use quote::ToTokens;
+use quote::{ToTokens, quote};
 
 use crate::args::Args;
 use crate::check::Spec;
@@ -72,9 +73,14 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     };
     let lower = function.take_locks();
     // The attributes below this one are judged here, and so must not be left to be judged again.
-    let kept = if lower.is_empty() { item } else { function.to_token_stream() };
-    match check(args, lower, &function) {
-        Ok((spec, lower)) => expand::expand(function, &spec, &lower),
+    let kept = if lower.is_empty() { item.clone() } else { function.to_token_stream() };
+    match check(args.clone(), lower, &function) {
+        Ok((spec, lower)) => {
+            let krate = &spec.krate;
+            let may_detach = detach::requested(&spec, &lower).is_some();
+            let reordered = neighbours::reordered(item, &quote!(#krate::distributed_lock(#args)), may_detach);
+            reordered.unwrap_or_else(|| expand::expand(function, &spec, &lower))
+        }
         Err(error) => failed(error, kept),
     }
 }

@@ -110,6 +110,7 @@ const ADVICE: &[(&[&str], &str)] = &[
         "how long the lease lasts is `ttl`, how long to wait for the lock is `wait`, how long to hold it at most is \
          `max_hold`",
     ),
+    (&["rate", "rate_limit"], "for ten calls a second, write `permits = 10, min_hold = \"1s\"` and a `wait`"),
     (&["prefix"], "set one prefix for all keys, with `LockManager::builder().prefix(..)`"),
     (
         &["every", "interval", "schedule", "cron"],

@@ -74,11 +74,18 @@ pub(crate) fn min_hold(literal: &Literal<'_>) -> Result<Value, String> {
 }
 
 pub(crate) fn every(literal: &Literal<'_>) -> Result<Value, String> {
+    if literal.text().is_some_and(|text| seems_cron(&text)) {
+        return Err("`every` takes a duration; for a cron expression, write `cron` in its place".to_owned());
+    }
     let millis = duration("every", literal)?;
     if !(1_000..=LONGEST_KEEP).contains(&millis) || millis % 1_000 != 0 {
         return Err("`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned());
     }
     Ok(Value::Millis(millis))
+}
+
+pub(crate) fn seems_cron(text: &str) -> bool {
+    text.contains(['*', '@'])
 }
 
 pub(crate) fn start_within(literal: &Literal<'_>) -> Result<Value, String> {

@@ -34,6 +34,39 @@ pub(crate) fn name_all(sig: &mut Signature) -> Vec<Param> {
     params
 }
 
+// Input:
+//     (Path(id): Path<u64>, Json(Payment { mut cents, .. }): Json<Payment>, _: Audit)
+//
+// Output, with the parameters `id` and `mut cents`:
+//     (Path(id): Path<u64>, Json(Payment { cents, .. }): Json<Payment>, _: Audit)
+//
+/// Leaves the patterns in the signature, and returns each of their bindings as a parameter.
+pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
+    let mut params: Vec<Param> = Vec::new();
+    for input in &mut sig.inputs {
+        let FnArg::Typed(typed) = input else { continue };
+        let mut names = certain_bindings(typed);
+        let attrs = attributes_of_let(&mut typed.attrs);
+        walk(&mut typed.pat, &mut |binding| {
+            let mutability = if binding.by_ref.is_some() { None } else { binding.mutability.take() };
+            // An alternative binds its names once more.
+            if let Some(index) = names.iter().position(|name| *name == binding.ident) {
+                let ident = names.remove(index);
+                let pat = Pat::Ident(PatIdent { by_ref: None, mutability, subpat: None, ..binding.clone() });
+                params.push(Param { attrs: attrs.clone(), ident, pat });
+            }
+        });
+    }
+    params
+}
+
+/// Whether the pattern is `_`, or borrows from its argument.
+pub(crate) fn needs_whole(pat: &Pat) -> bool {
+    let mut found = matches!(pat, Pat::Wild(_));
+    walk(&mut pat.clone(), &mut |binding| found |= binding.by_ref.is_some());
+    found
+}
+
 fn name(position: usize, typed: &mut PatType) -> Param {
     let span = Span::mixed_site().located_at(typed.pat.span());
     let ours = || format_ident!("__distlock_arg{position}", span = span);

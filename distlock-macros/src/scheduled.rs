@@ -4,14 +4,15 @@ mod cron;
 mod expand;
 
 use proc_macro2::{Ident, Span, TokenStream};
-use quote::ToTokens;
+use quote::{ToTokens, quote};
 use syn::{Error, Expr, ItemFn, Signature, parse_quote};
 
 use crate::args::{Args, Given, ScheduleArgs, Slot};
 use crate::check::{self, Spec};
-use crate::function::Function;
+use crate::function::{Function, is_called};
 use crate::mistakes::Mistakes;
 use crate::names::JOB;
+use crate::neighbours;
 use crate::options::{self, Value, option};
 
 /// What the attribute says of the schedule, checked.
@@ -29,8 +30,12 @@ enum Times {
 
 /// The function stays, also if there is a mistake.
 pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
-    match checked(args, item.clone()) {
-        Ok((function, spec, schedule)) => expand::expand(function, &spec, &schedule),
+    match checked(args.clone(), item.clone()) {
+        Ok((function, spec, schedule)) => {
+            let krate = &spec.krate;
+            let reordered = neighbours::reordered(item, &quote!(#krate::scheduled(#args)), false);
+            reordered.unwrap_or_else(|| expand::expand(function, &spec, &schedule))
+        }
         Err(error) => error.into_compile_error().into_iter().chain(item).collect(),
     }
 }
@@ -46,6 +51,11 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let mut mistakes = std::mem::take(&mut args.mistakes);
     if let Some(lock) = function.take_locks().first() {
         mistakes.under(lock, "this lock would be held between the runs, too; lock a function that the job calls");
+    }
+    if let Some(second) = function.attrs.iter().find(|attr| is_called(attr, "scheduled")) {
+        let message = "a function can have only one schedule; move its work into a plain function, and call that from two scheduled \
+                       functions with different keys";
+        mistakes.under(second, message);
     }
     let schedule = schedule(std::mem::take(&mut args.schedule), &function, &mut mistakes);
     // A job's key may have placeholders, and needs none.
@@ -63,8 +73,11 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
 
 fn signature(sig: &Signature) -> syn::Result<()> {
     if sig.asyncness.is_none() {
-        let message =
-            format!("only an `async fn` can be scheduled; write `async fn {}`, outside of `#[async_trait]`", sig.ident);
+        let message = format!(
+            "only an `async fn` can be scheduled; write `async fn {}`; if it is async already, another attribute has changed it: move \
+             `#[scheduled(..)]` above that, or move the function out of `#[async_trait]`",
+            sig.ident
+        );
         return Err(Error::new_spanned(sig.fn_token, message));
     }
     let is_mutable =

@@ -69,31 +69,30 @@ fn traits(bounds: &Punctuated<TypeParamBound, Token![+]>) -> impl Iterator<Item 
 // Output:
 //     Transaction
 //
-/// The name of a database's transaction. Many applications have a `Transaction` of their own, but that has no lifetime, and an idempotent
-/// function doesn't change it.
+/// The name of a database's transaction that the function shares with its caller. One that it owns, it has to commit itself.
 pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
-    let mut found = None;
-    each(&mut ty.clone(), &mut |ty| {
-        let named = match &*ty {
-            Type::Reference(TypeReference { mutability: Some(_), elem, .. }) => match &**elem {
-                Type::Path(ty) => last_of(&ty.path, &["Transaction"]),
-                _ => None,
-            },
-            Type::Path(ty) => {
-                ty.path.segments.last().filter(|last| is_transaction(last)).map(|last| last.ident.clone())
+    let (mut found, mut is_shared) = (None, false);
+    each(&mut ty.clone(), &mut |ty| match &*ty {
+        Type::Reference(_) => is_shared = true,
+        Type::Path(ty) => {
+            is_shared |= last_of(&ty.path, &["Arc", "Rc"]).is_some();
+            if let Some(last) = ty.path.segments.last().filter(|last| is_shared && is_transaction(last)) {
+                found.get_or_insert_with(|| last.ident.clone());
             }
-            _ => None,
-        };
-        found = found.take().or(named);
+        }
+        _ => {}
     });
     found
 }
 
+/// Many applications have a `Transaction` of their own, but that has no lifetime, or a name such as `SignedTransaction`.
 fn is_transaction(PathSegment { ident, arguments }: &PathSegment) -> bool {
+    const DATABASES: &[&str] = &["", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite"];
     let has_lifetime = matches!(arguments, PathArguments::AngleBracketed(list) if matches!(list.args.first(), Some(GenericArgument::Lifetime(_))));
     let name = ident.to_string();
+    let database = ["Transaction", "Tx", "Txn"].iter().find_map(|end| name.strip_suffix(end));
     // That of SeaORM has no lifetime.
-    name == "DatabaseTransaction" || has_lifetime && ["Transaction", "Tx", "Txn"].iter().any(|end| name.ends_with(end))
+    name == "DatabaseTransaction" || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
 }
 
 /// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
@@ -210,7 +209,6 @@ mod tests {
         let of_databases = [
             quote!(&mut sqlx::Transaction<'_, Postgres>),
             quote!(&Transaction<'a>),
-            quote!(&mut Transaction),
             quote!(Option<&mut PgTransaction<'static>>),
             quote!(Arc<Mutex<DbTx<'static>>>),
             quote!(&DatabaseTransaction),
@@ -218,6 +216,10 @@ mod tests {
         let others = [
             quote!(Transaction),
             quote!(&Transaction),
+            quote!(&mut Transaction),
+            quote!(sqlx::Transaction<'static, Postgres>),
+            quote!(SignedTransaction<'_>),
+            quote!(&SignedTransaction<'_>),
             quote!(TransactionId<'a>),
             quote!(&mut EventTx),
             quote!(&PgPool),

@@ -1,5 +1,6 @@
 //! What the attribute's expansion calls. Nothing here is for people to use, or to rely on.
 
+mod no_future;
 #[cfg(feature = "idempotent")]
 mod scheduled;
 
@@ -18,8 +19,9 @@ pub use crate::key::{Key, KeyBuilder, KeyPart};
 pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
+pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
 #[cfg(feature = "idempotent")]
-pub use self::scheduled::{JobFunctions, JobOutput, Owned, every, job_functions, schedule};
+pub use self::scheduled::{JobArgument, JobError, JobFunctions, JobOutput, Owned, every, job_functions, schedule};
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
 use crate::call::{self, LeaseCell, Lifecycle, Prepared};
@@ -47,9 +49,16 @@ pub use __site as site;
 #[deprecated(
     note = "this idempotent function works in its caller's transaction, so after a rollback it would replay the result of work that was \
             undone; begin and commit the transaction inside the function, or add `lease = lease` and save the result in the transaction \
-            with `distlock::postgres::save` or `sqlx_save!`"
+            with `distlock::postgres::save` or `sqlx_save!`; if this is no database transaction, add `#[allow(deprecated)]`"
 )]
 pub const fn result_survives_rollback() {}
+
+/// The attribute names this to get a warning.
+#[deprecated(
+    note = "with `on_drop = finish`, the attribute below `#[distributed_lock]` sees a generated name in place of this pattern, and so may \
+            log the whole argument; move that attribute above `#[distributed_lock]`, or give the parameter a plain name"
+)]
+pub const fn pattern_is_hidden() {}
 
 /// The key of `key = expression`.
 ///

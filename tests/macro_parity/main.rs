@@ -15,6 +15,7 @@ mod inference;
 mod drops;
 mod futures;
 mod keys;
+mod spans;
 
 /// Runs a future on this thread alone.
 fn block_on<F: Future>(future: F) -> F::Output {

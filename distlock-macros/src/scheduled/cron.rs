@@ -1,4 +1,4 @@
-//! Checks `cron` and `tz` if they are literals. `distlock-runtime/src/jobs/cron.rs` makes the same checks when a schedule starts.
+//! Checks `cron` and `tz` if they are literals. Other values are checked when the schedule starts.
 
 use syn::Expr;
 
@@ -23,19 +23,7 @@ pub(super) fn check(cron: &Given<Expr>, tz: &Expr, mistakes: &mut Mistakes) {
 
 #[cfg(feature = "cron")]
 fn expression(text: &str) -> Result<(), String> {
-    use croner::parser::{CronParser, Seconds, Year};
-
-    let fields = text.split_whitespace().count();
-    if fields != 5 && !text.trim().starts_with('@') {
-        let hint = if fields > 5 { "; leave out the seconds" } else { "" };
-        return Err(format!(
-            "`cron` takes five fields: minute, hour, day, month and weekday, as in `\"0 2 * * *\"`{hint}"
-        ));
-    }
-    let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
-    let pattern = parser.parse(text).map_err(|error| format!("`cron` can't be read: {error}"))?;
-    let start = jiff::Timestamp::UNIX_EPOCH.to_zoned_datetime(jiff::tz::TimeZone::UTC);
-    pattern.find_next_occurrence(&start, false).map(drop).map_err(|_| "`cron` matches no date".to_owned())
+    distlock_duration::cron::parse(text).map(drop).map_err(|problem| format!("`cron` {problem}"))
 }
 
 #[cfg(feature = "cron")]

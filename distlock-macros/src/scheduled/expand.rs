@@ -1,7 +1,7 @@
 //! Writes the function that runs its body at each due time. Nothing can fail here.
 
-use proc_macro2::{Ident, Span, TokenStream};
-use quote::quote_spanned;
+use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
+use quote::{ToTokens, quote_spanned};
 use syn::Path;
 
 use super::{Schedule, Times};
@@ -9,6 +9,8 @@ use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
 use crate::expand::{braces, declared, output, two_statements};
 use crate::function::Function;
+use crate::mentions::Mentions;
+use crate::neighbours;
 use crate::params::{self, Param};
 
 // Input:
@@ -19,9 +21,10 @@ use crate::params::{self, Param};
 //     async fn report(db: Db) -> Result<(), ReportError> {
 //         let __distlock_call = CALL;
 //         let __distlock_schedule = every(Duration::from_millis(3600000));
+//         let mut db = db;
 //         schedule(__distlock_call, __distlock_schedule, job_functions(), |__distlock_run| {
 //             let __distlock_run = Owned(__distlock_run);
-//             let db = Owned::clone_of(&db);
+//             let db = Owned::clone_of(&mut db);
 //             async {
 //                 let __distlock_run = __distlock_run.take();
 //                 let due = __distlock_run.due;
@@ -33,26 +36,37 @@ use crate::params::{self, Param};
 //     }
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
     let (mixed, krate) = (Span::mixed_site(), &spec.krate);
-    let params = params::name_all(&mut function.sig);
+    let mut used = spec.all_mentions();
+    used.add(function.used_by_others());
+    let (params, _) = neighbours::params(&mut function, krate, false);
     let call = call::bind(&function, &params, spec, false);
     let (make_schedule, due) = (make_schedule(schedule, krate), schedule.due.as_slice());
-    let (clones, takes) = clone_all(&params, krate);
-    let mut used = spec.all_mentions();
-    used.add(make_schedule.clone());
+    let mut of_schedule = Mentions::default();
+    of_schedule.add(make_schedule.clone());
+    let make_schedule = params::in_view(make_schedule, &params, &of_schedule);
+    used.extend(of_schedule);
+    let Clones { mut before, mut of_run, mut in_block } = clone_all(&params, krate);
+    if let Some(receiver) = own_self(&mut function) {
+        before.extend(quote_spanned!(mixed=> let mut __distlock_self = ::core::clone::Clone::clone(&#receiver);));
+        of_run.extend(
+            quote_spanned!(mixed=> let __distlock_self = #krate::__private::Owned::clone_of(&mut __distlock_self);),
+        );
+        in_block.extend(quote_spanned!(mixed=> let __distlock_self = __distlock_self.take();));
+    }
     let moves = params::move_all(&function.sig, &params, &used);
     let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
     let (declared, body) = (declared(&function.sig.output, krate), braces(&function, two_statements(&function.body)));
     let run = quote_spanned! {mixed=>
         |__distlock_run| {
             let __distlock_run = #krate::__private::Owned(__distlock_run);
-            #clones
+            #of_run
             async {
                 #declared
                 let __distlock_run = __distlock_run.take();
                 #(let #due = __distlock_run.due;)*
                 #(let #token = #krate::__private::fencing_token(__distlock_run.lease.clone());)*
                 #(let #lease = __distlock_run.lease;)*
-                #takes
+                #in_block
                 #moves
                 #body
             }
@@ -61,32 +75,82 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let (place, private) = (output(&function), private(krate, output(&function)));
     let functions = quote_spanned!(place=> #private::job_functions());
     let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await);
-    let body = braces(&function, quote_spanned!(mixed=> #call #make_schedule #run));
+    let body = braces(&function, quote_spanned!(mixed=> #call let __distlock_schedule = #make_schedule; #before #run));
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(mixed=> #(#attrs)* #vis #sig #body)
 }
 
-// Input:
-//     (db: Db)
-//
-// Output:
-//     let db = Owned::clone_of(&db);
-// and
-//     let db = db.take();
-//
-/// Gives each run of a job its own arguments: the statements before its block, and those in it.
-fn clone_all(params: &[Param], krate: &Path) -> (TokenStream, TokenStream) {
-    let statements = params.iter().map(|Param { attrs, ident, .. }| {
+/// The statements that give each run of a job its own arguments.
+#[derive(Default)]
+struct Clones {
+    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` also if the argument isn't `Sync`.
+    before: TokenStream,
+    /// `let db = Owned::clone_of(&mut db);`, in the closure.
+    of_run: TokenStream,
+    /// `let db = db.take();`, in the closure's async block.
+    in_block: TokenStream,
+}
+
+fn clone_all(params: &[Param], krate: &Path) -> Clones {
+    let mut clones = Clones::default();
+    for Param { attrs, ident, .. } in params {
         let place = Span::mixed_site().located_at(ident.span());
         let conditions = attrs.iter().filter(|attr| attr.path().is_ident("cfg"));
         let attrs = quote_spanned!(place=> #(#conditions)* #[allow(clippy::used_underscore_binding)]);
         let private = private(krate, place);
-        (
-            quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&#ident);),
-            quote_spanned!(place=> #attrs let #ident = #ident.take();),
-        )
-    });
-    statements.unzip()
+        clones.before.extend(quote_spanned!(place=> #attrs let mut #ident = { #ident };));
+        clones.of_run.extend(quote_spanned!(place=> #attrs let #ident = #private::Owned::clone_of(&mut #ident);));
+        clones.in_block.extend(quote_spanned!(place=> #attrs let #ident = #ident.take();));
+    }
+    clones
+}
+
+// Input:
+//     async fn report(self: Arc<Self>) { spawn(async move { self.write() }); }
+//
+// Output:
+//     async fn report(self: Arc<Self>) { spawn(async move { __distlock_self.write() }); }
+//
+/// Lets each run move its own clone of a shared `self` into a closure or block. `self` itself can't be bound again. Returns the receiver's
+/// name if the body needs such a clone.
+fn own_self(function: &mut Function) -> Option<Ident> {
+    let receiver = function.sig.receiver()?;
+    let is_shared = receiver
+        .to_token_stream()
+        .into_iter()
+        .any(|token| matches!(token, TokenTree::Ident(it) if it == "Arc" || it == "Rc"));
+    let name = Ident::new("self", receiver.self_token.span);
+    let mut is_renamed = false;
+    if is_shared {
+        function.body = rename_moved_self(std::mem::take(&mut function.body), false, &mut is_renamed);
+    }
+    is_renamed.then_some(name)
+}
+
+/// Renames `self` from each `move` to the end of its statement. It stops at a nested `fn`, which has its own.
+fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut bool) -> TokenStream {
+    let mut tokens: Vec<TokenTree> = tokens.into_iter().collect();
+    let mut is_moved = is_in_move;
+    let mut rest = tokens.iter_mut().peekable();
+    while let Some(token) = rest.next() {
+        let is_path = matches!(rest.peek(), Some(TokenTree::Punct(next)) if next.as_char() == ':');
+        match token {
+            TokenTree::Ident(word) if word == "fn" => break,
+            TokenTree::Ident(word) if word == "move" => is_moved = true,
+            TokenTree::Ident(word) if word == "self" && is_moved && !is_path => {
+                *word = Ident::new("__distlock_self", Span::mixed_site().located_at(word.span()));
+                *is_renamed = true;
+            }
+            TokenTree::Punct(end) if end.as_char() == ';' => is_moved = is_in_move,
+            TokenTree::Group(group) => {
+                let span = group.span();
+                *group = Group::new(group.delimiter(), rename_moved_self(group.stream(), is_moved, is_renamed));
+                group.set_span(span);
+            }
+            _ => {}
+        }
+    }
+    tokens.into_iter().collect()
 }
 
 fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> TokenStream {
@@ -105,5 +169,5 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
         let (name, value) = (Ident::new(&name.to_string(), mixed.located_at(name.span())), option_value(krate, value));
         quote_spanned!(mixed=> .map(|__distlock_schedule| __distlock_schedule.#name(#value)))
     });
-    quote_spanned!(mixed=> let __distlock_schedule = #times #(#options)*;)
+    quote_spanned!(mixed=> #times #(#options)*)
 }

@@ -11,7 +11,7 @@ use crate::{JobRun, LockError, LockRequest, Schedule, events};
 #[diagnostic::on_unimplemented(
     message = "a scheduled function can't return `{Self}`",
     label = "return `()` or `Result<(), E>`",
-    note = "`E` needs `Display` for the log, and `From<distlock::LockError>` for a schedule that can't start"
+    note = "to use a value, store or send it in the function"
 )]
 pub trait JobOutput {
     /// The outcome of one run.
@@ -33,13 +33,31 @@ impl JobOutput for () {
     fn at_end(_: Result<(), LockError>) {}
 }
 
-impl<E: Display + From<LockError>> JobOutput for Result<(), E> {
+/// The error that a scheduled function may return.
+#[diagnostic::on_unimplemented(
+    message = "a scheduled function returns a `LockError` if its schedule can't start, and `{Self}` can't be made of one",
+    label = "its error needs `Display` and `From<LockError>`",
+    note = "return `Result<(), Box<dyn std::error::Error + Send + Sync>>`, or an error of your own with `#[from] distlock::LockError`"
+)]
+pub trait JobError: Display {
+    /// Converts the reason why the schedule can't start.
+    fn not_started(error: LockError) -> Self;
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Display + From<LockError>> JobError for E {
+    fn not_started(error: LockError) -> E {
+        error.into()
+    }
+}
+
+impl<E: JobError> JobOutput for Result<(), E> {
     fn of_run(self) -> Result<(), String> {
         self.map_err(|error| format!("{error:#}"))
     }
 
     fn at_end(ended: Result<(), LockError>) -> Self {
-        ended.map_err(E::from)
+        ended.map_err(E::not_started)
     }
 }
 
@@ -60,10 +78,31 @@ pub fn job_functions<T: JobOutput>() -> JobFunctions<T> {
 #[derive(Debug)]
 pub struct Owned<T>(pub T);
 
-impl<T: Clone> Owned<T> {
+/// An argument that a scheduled function may have.
+#[diagnostic::on_unimplemented(
+    message = "each run of a scheduled function gets a clone of its arguments, and `{Self}` isn't `Clone`",
+    note = "put it into an `Arc`, or pass a reference"
+)]
+pub trait JobArgument {
+    /// Clones it.
+    #[must_use]
+    fn for_run(&self) -> Self;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Clone> JobArgument for T {
+    fn for_run(&self) -> T {
+        self.clone()
+    }
+}
+
+impl<T> Owned<T> {
     /// Clones an argument.
-    pub fn clone_of(argument: &T) -> Owned<T> {
-        Owned(argument.clone())
+    pub fn clone_of(argument: &mut T) -> Owned<T>
+    where
+        T: JobArgument,
+    {
+        Owned(T::for_run(argument))
     }
 
     /// Moves it into the block.

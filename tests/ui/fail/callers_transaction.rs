@@ -27,4 +27,9 @@ async fn allowed(transaction: &mut Transaction<'_>, id: u64) -> Result<u64, Lock
     Ok(id)
 }
 
+#[distributed_lock(key = "order:<id>", idempotent = "24h")]
+async fn allowed_here(#[allow(deprecated)] transaction: &mut Transaction<'_>, id: u64) -> Result<u64, LockError> {
+    Ok(id)
+}
+
 fn main() {}

@@ -1,0 +1,60 @@
+//! Lets an attribute below ours see the function that the user wrote.
+//!
+//! Such an attribute gets our output. Usually we replace each pattern in the signature by a name, to move the whole argument into the body.
+//! `#[instrument]` would then log what the pattern has left out. So under a foreign attribute the patterns stay, and only their bindings move.
+//! Where that isn't enough, `#[instrument]` is expanded before us, and any other attribute gets a warning.
+
+use proc_macro2::{Span, TokenStream, TokenTree};
+use quote::{quote, quote_spanned};
+use syn::spanned::Spanned;
+use syn::{Attribute, FnArg, Path};
+
+use crate::call::private;
+use crate::function::{Function, is_called};
+use crate::params::{self, Param};
+
+// Input:
+//     #[distributed_lock(ARGS)] #[instrument(parent = span)] async fn pay(span: &Span) { .. }
+//
+// Output:
+//     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)] async fn pay(span: &Span) { .. }
+//
+/// Moves `#[instrument]` above `ours`, if it can't work on our output. `may_detach` says whether the body may outlive its caller.
+pub(crate) fn reordered(item: TokenStream, ours: &TokenStream, may_detach: bool) -> Option<TokenStream> {
+    let mut function: Function = syn::parse2(item).ok()?;
+    let index = function.attrs.iter().position(|attr| is_called(attr, "instrument"))?;
+    let instrument = function.attrs.remove(index);
+    // It finds the future of a function only in a last `async` block, which our output doesn't have.
+    let is_needed = function.shape.returns_future()
+        || moves_an_argument(&instrument)
+        || pattern_that_cannot_stay(&function, may_detach).is_some();
+    is_needed.then(|| quote!(#instrument #[#ours] #function))
+}
+
+fn moves_an_argument(instrument: &Attribute) -> bool {
+    let arguments = instrument.meta.require_list().map(|list| list.tokens.clone()).unwrap_or_default();
+    arguments.into_iter().any(|token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"))
+}
+
+/// Finds a pattern whose whole argument has to move into a body that outlives its caller: `_`, or one with `ref`.
+fn pattern_that_cannot_stay(function: &Function, may_detach: bool) -> Option<Span> {
+    function.sig.inputs.iter().find_map(|input| match input {
+        FnArg::Typed(typed) if may_detach && function.sig.asyncness.is_some() && params::needs_whole(&typed.pat) => {
+            Some(typed.pat.span())
+        }
+        _ => None,
+    })
+}
+
+/// Returns the parameters that move into the body, and the code of a warning if a foreign attribute sees names of ours in their place.
+pub(crate) fn params(function: &mut Function, krate: &Path, may_detach: bool) -> (Vec<Param>, TokenStream) {
+    let place = pattern_that_cannot_stay(function, may_detach);
+    match (function.has_foreign_attribute(), place) {
+        (false, _) => (params::name_all(&mut function.sig), TokenStream::new()),
+        (true, None) => (params::bind_all(&mut function.sig), TokenStream::new()),
+        (true, Some(place)) => {
+            let private = private(krate, place);
+            (params::name_all(&mut function.sig), quote_spanned!(place=> #private::pattern_is_hidden();))
+        }
+    }
+}
