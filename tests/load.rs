@@ -99,3 +99,25 @@ async fn a_fifth_of_a_million_keys_leak_no_memory() {
     assert!(late < early + early / 4, "{early} pages after a tenth of the keys, {late} after all");
     assert_eq!(server.dbsize().await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_thousand_jobs_that_are_due_together_run_once_each() {
+    const JOBS: usize = 2_000;
+    let server = Server::start().await;
+    let (runs, mut ran) = tokio::sync::mpsc::unbounded_channel();
+    let replicas = [connect(&server).await, connect(&server).await];
+    for (locks, number) in replicas.iter().flat_map(|locks| (0..JOBS).map(move |number| (locks, number))) {
+        let runs = runs.clone();
+        let work =
+            move |run: distlock::JobRun| std::future::ready(runs.send((run.due, number, run.due.elapsed().unwrap())));
+        tokio::spawn(locks.lock(format!("job:{number}")).schedule(distlock::Schedule::every(TTL), work));
+    }
+    // A job that has started late misses the first due time.
+    let measured = ran.recv().await.unwrap().0 + TTL;
+    let mut delays = std::collections::BTreeMap::new();
+    while let Some((due, number, delay)) = ran.recv().await.filter(|(due, ..)| *due <= measured) {
+        assert!(due < measured || delays.insert(number, delay).is_none(), "job {number} ran twice");
+    }
+    assert_eq!(delays.len(), JOBS);
+    println!("the last of {JOBS} jobs started {:?} after its due time", delays.values().max().unwrap());
+}

@@ -54,7 +54,7 @@ pub(crate) enum Command {
     /// Runs a command at each due time, on one of the machines that run this line
     #[command(after_help = "The command gets DISTLOCK_KEY, DISTLOCK_FENCING_TOKEN, and the due time in DISTLOCK_DUE.")]
     Schedule(Schedule),
-    /// Lists the locks that are held
+    /// Lists the locks that are held, the keys in doubt, or the jobs
     List {
         /// Only keys that begin with this text. It is no pattern
         #[arg(default_value = "", hide_default_value = true)]
@@ -65,8 +65,11 @@ pub(crate) enum Command {
         /// Lists the keys in doubt instead: their work has begun, and has ended without a result
         #[arg(long, conflicts_with = "watch")]
         in_doubt: bool,
+        /// Lists the scheduled jobs instead, each with its next due time and its last run
+        #[arg(long, conflicts_with_all = ["watch", "in_doubt"])]
+        jobs: bool,
     },
-    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last run of a job
+    /// Shows the holders, the waiters, the saved result and the doubt of a key, and the last and next run of a job
     #[command(alias = "status")]
     Show {
         key: String,
@@ -150,9 +153,9 @@ pub(crate) struct Schedule {
     /// Due at these times, such as '0 2 * * *'
     #[arg(long, value_name = "FIELDS")]
     pub(crate) cron: Option<String>,
-    /// The time zone of --cron, such as Europe/Berlin
-    #[arg(long, value_name = "ZONE", default_value = "UTC")]
-    pub(crate) tz: String,
+    /// The time zone of --cron, such as Europe/Berlin. Default: UTC, whatever TZ and `CRON_TZ` say
+    #[arg(long, value_name = "ZONE")]
+    pub(crate) tz: Option<String>,
     /// Skips a run that can't start within this time. Default: until the next one is due
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) start_within: Option<Duration>,

@@ -16,7 +16,9 @@ const IN_DOUBT: u8 = 77;
 pub(crate) const FAILED: u8 = 125;
 
 /// The library names its API, and the command has other names for that.
-const NAMES: [(&str, &str); 12] = [
+const NAMES: [(&str, &str); 14] = [
+    ("use `every`", "use `--every`"),
+    ("with `tz`", "with `--tz`"),
     ("`resolve` or `forget` the key", "run `distlock resolve` or `distlock forget --in-doubt`"),
     ("`client_key`", "`--cert-key`"),
     ("call `LockManager::migrate`", "run `distlock migrate`"),
@@ -82,6 +84,20 @@ impl Failure {
 /// Prints a line to standard error. If that is closed, nobody can be told.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
+}
+
+/// Writes the library's log to standard error, with the command's names in its advice. Each write is one whole event.
+pub(crate) struct Log;
+
+impl Write for Log {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(in_our_terms(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) fn in_our_terms(text: &str) -> String {

@@ -57,6 +57,11 @@ pub(crate) async fn doubts(locks: &LockManager, prefix: &str, output: Output) ->
     output.print(|| doubts.iter().map(json::doubt).collect(), || text::doubts(&doubts, prefix)).map(|()| 0)
 }
 
+pub(crate) async fn jobs(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
+    let jobs = locks.jobs(prefix).await?;
+    output.print(|| jobs.iter().map(json::job).collect(), || text::jobs(&jobs, prefix)).map(|()| 0)
+}
+
 pub(crate) async fn show(locks: &LockManager, key: &str, with_result: bool, output: Output) -> Outcome {
     let status = locks.status(key).await?;
     // A user whose rights are limited to some keys may not see this one.

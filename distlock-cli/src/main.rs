@@ -10,7 +10,6 @@ mod output;
 mod failure;
 mod escape;
 
-use std::io;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
@@ -19,7 +18,7 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
 use crate::arguments::{Arguments, Command};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Failure, Log, Outcome};
 use crate::output::Output;
 
 fn main() -> ExitCode {
@@ -49,6 +48,7 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
         #[cfg(not(unix))]
         Command::Run(_) | Command::Schedule(_) => Err(Failure::new("`run` and `schedule` need Unix")),
         Command::List { prefix, in_doubt: true, .. } => locks::doubts(&store.connect().await?, &prefix, output).await,
+        Command::List { prefix, jobs: true, .. } => locks::jobs(&store.connect().await?, &prefix, output).await,
         Command::List { prefix, watch: false, .. } => locks::list(&store.connect().await?, &prefix, output).await,
         Command::List { prefix, watch: true, .. } => locks::watch(&store.connect().await?, &prefix, output).await,
         Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
@@ -66,18 +66,18 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
     }
 }
 
-/// Without `--verbose` this shows only failures, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
+/// Without `--verbose` this shows only failures, mistakes and the start of `schedule`, so that a job under cron is silent on a good day. `run` reports a lost lock itself.
 fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
         let has = |field| event.fields().field(field).is_some();
-        let is_failure = match *event.level() {
+        let is_shown = match *event.level() {
             Level::ERROR => !has("held_for"),
-            Level::WARN => all_warnings || has("skipped") || has("result") && has("error"),
-            _ => false,
+            Level::WARN => all_warnings || has("advice") || has("skipped") || has("result") && has("error"),
+            _ => has("next_due"),
         };
-        event.is_event() && event.target() == "distlock" && (verbose || is_failure)
+        event.is_event() && event.target() == "distlock" && (verbose || is_shown)
     });
     tracing_subscriber::registry()
-        .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).log_internal_errors(false).with_filter(filter))
+        .with(tracing_subscriber::fmt::layer().with_writer(|| Log).log_internal_errors(false).with_filter(filter))
         .init();
 }

@@ -256,6 +256,6 @@ mod tests {
     /// `clippy::result_large_err` would otherwise fire in every crate that returns one.
     #[test]
     fn the_error_stays_small_enough_to_return_by_value() {
-        assert!(size_of::<LockError>() < 128, "{} bytes", size_of::<LockError>());
+        assert!(size_of::<LockError>() <= 104, "{} bytes", size_of::<LockError>());
     }
 }

@@ -24,7 +24,7 @@ pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 pub(crate) use self::jobs::{JobLog, Outcome};
 pub(crate) use self::listener::{Callback, Listener};
 pub use self::listener::{LockEvent, LockEventKind};
-pub(crate) use self::mistakes::{lock_order, not_run, polled_after_its_end, prefix_ignored};
+pub(crate) use self::mistakes::{lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored};
 pub(crate) use self::revocation::revoked;
 use crate::key::{Key, Keys, encode_hash_tag};
 use crate::store::{LockMode, Refusal, Released, StoreError};

@@ -1,33 +1,51 @@
-//! Scheduled jobs, on top of idempotent calls.
+//! Scheduled jobs, on top of the public API of [`LockManager`].
 //!
-//! An attempt is an idempotent call with the key `<job>@<due time>`, so its outcome is saved once, and the other replicas wait for that. Inside,
-//! the job runs under the lock `<job>`, so runs never overlap. `<job>@status` has what operators and new replicas need to know.
+//! Each replica sleeps until the next due time, and then asks for an attempt. A job has these keys:
+//!
+//! | Key | Use |
+//! |---|---|
+//! | `<job>@<due time>` | An attempt is an idempotent call with this key. So one replica runs it, and the others wait for its outcome |
+//! | `<job>` | The lock around each run, so that runs never overlap |
+//! | `<job>@started` | The due time of the last run that has started, so that no earlier one runs after it |
+//! | `<job>@status` | What operators and new replicas need to know. `<job>@copy` has it while it is being replaced |
+//! | `<job>%distlock.job` | The entry in the list of jobs |
 
 mod schedule;
 #[cfg(feature = "cron")]
 mod cron;
 mod attempt;
+mod order;
 mod status;
+mod records;
+mod operator;
+mod running;
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use self::attempt::Attempt;
+pub use self::operator::JobStatus;
+use self::order::FutureRun;
+use self::records::Records;
+use self::running::Running;
 pub use self::schedule::Schedule;
-pub use self::status::JobStatus;
-use crate::call::Engine;
-use crate::clock::{Time, unix_millis};
+use crate::clock::unix_millis;
 use crate::events::{JobLog, Outcome};
 use crate::options::Options;
-use crate::request::Identity;
-use crate::{Key, Lease, LockError, LockRequest};
+use crate::sync::Mutex;
+use crate::{Lease, LockError, LockRequest};
 
 /// The name of all results that jobs save. So a function and a command can share a job.
 const NAME: &str = "distlock job";
 
 /// A timer doesn't notice that the wall clock was set, or that the machine was suspended.
-const LONGEST_SLEEP: Duration = Duration::from_secs(60);
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+
+/// A smaller step of the clock only delays the next run.
+const MIN_CLOCK_STEP_SECS: u64 = 2;
+
+/// The pause after an error that only a change in the store can end. Each try is logged.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// Describes one run of a scheduled job.
 #[derive(Clone, Debug)]
@@ -43,7 +61,7 @@ pub struct JobRun {
 
 impl LockRequest {
     /// Runs `job` at each due time of `schedule`, until the lock manager [shuts down](crate::LockManager::shutdown). Of all processes that
-    /// call this with the same key, one runs each due time, and runs never overlap. The attribute `scheduled` does the same for a function.
+    /// call this with the same key, one runs each due time. Runs never overlap, and none follows that of a later due time. The attribute `scheduled` does the same for a function.
     ///
     /// After a crash, a lost lock or a shutdown, another process runs the same due time. An `Err`, a panic or the end of
     /// [`max_hold`](Self::max_hold) is a failed attempt, and the schedule goes on. The error's text is logged and saved. An `Err` during a
@@ -93,39 +111,38 @@ impl LockRequest {
 
 /// A job on this replica. Its times are seconds since 1970.
 struct Job {
-    engine: Arc<Engine>,
+    records: Records,
     /// The locks of a run. The first names the job.
     keys: Vec<String>,
-    name: String,
-    options: Options,
     max_hold: Option<Duration>,
     schedule: Schedule,
+    future_run: Mutex<FutureRun>,
     log: JobLog,
 }
 
 impl Job {
-    fn new(LockRequest { engine, keys, options }: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
+    fn new(request: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
         schedule.check()?;
-        engine.watchdog.ensure_not_forked()?;
+        let (locks, keys, options) = request.into_parts();
         let (options, max_hold) = options.of_job()?;
         let name = keys.first().cloned().unwrap_or_default();
-        let log = JobLog::new(&name, engine.shown_keys);
-        let job = Job { engine, keys, name, options, max_hold, schedule, log };
+        let log = JobLog::new(&name, &locks);
+        let records = Records { locks, name, options };
+        let job = Job { records, keys, max_hold, schedule, future_run: Mutex::default(), log };
         job.check()?;
         Ok(job)
     }
 
     /// Finds now what would otherwise fail at the first due time.
     fn check(&self) -> Result<(), LockError> {
-        self.own_lock().prepare(Identity::default())?;
-        let longest = Key::new(format!("{}@{}/{}", self.name, u32::MAX, self.schedule.attempts))?;
-        let saving = self.options.idempotent(Options::MIN_KEEP);
-        match self.engine.request(longest.into(), &saving, None, Identity::default()) {
+        let longest_key = self.records.lock(format_args!("@{}/{:02}", u32::MAX, self.schedule.attempts));
+        let check = |request: LockRequest| request.idempotent(Options::MIN_KEEP).check();
+        match check(self.own_lock()).and_then(|()| check(longest_key)) {
             Err(LockError::InvalidOption { option: "idempotent", reason }) => Err(LockError::InvalidOption {
                 option: "schedule",
                 reason: format!("a job has to save the outcome of each run, and {reason}"),
             }),
-            checked => checked.map(drop),
+            checked => checked,
         }
     }
 
@@ -133,17 +150,38 @@ impl Job {
         self,
         mut work: impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
+        let _running = Running::enter(&self);
         let mut after = self.register().await?;
+        let first = self.schedule.next(after).map(|next| self.schedule.date(self.schedule.latest(next, now())));
+        self.log.scheduled(&self.schedule.to_string(), first.as_deref());
         loop {
-            let Some(next) = self.schedule.next(after) else {
-                self.engine.closing().await;
-                return Ok(());
-            };
-            while let Some(left) = until(next) {
-                self.sleep(left.min(LONGEST_SLEEP)).await?;
-            }
-            after = self.schedule.latest(next, now());
+            after = self.wait_for_due_time(after).await?;
             self.run_due(after, &mut work).await?;
+        }
+    }
+
+    /// Sleeps until a due time has come that is later than `after`. Returns the latest one that has come.
+    async fn wait_for_due_time(&self, mut after: u64) -> Result<u64, LockError> {
+        let mut next = self.schedule.next(after);
+        let mut era = records::era();
+        loop {
+            if now() + MIN_CLOCK_STEP_SECS < after {
+                self.log.clock_was_set_back(after - now());
+                self.forget_future_run(after);
+                after = now();
+                next = self.schedule.next(after);
+                self.report_success(after, None);
+            }
+            let left = match next.map(|next| (next, until(next))) {
+                Some((next, None)) => return Ok(self.schedule.latest(next, now())),
+                Some((_, Some(left))) => left.min(MAX_SLEEP),
+                None => MAX_SLEEP,
+            };
+            self.records.locks.sleep(left).await?;
+            if era != records::era() {
+                era = records::era();
+                self.register().await?;
+            }
         }
     }
 
@@ -153,10 +191,11 @@ impl Job {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<(), LockError> {
         for number in 1..=self.schedule.attempts {
-            match Attempt::new(self, due, number).outcome(work).await? {
+            let attempt = Attempt::new(self, due, number);
+            match attempt.outcome(work).await? {
                 Some(Outcome::Succeeded { ended }) => self.report_success(due, Some(ended)),
                 Some(Outcome::Failed { .. }) if number < self.schedule.attempts => {
-                    self.sleep(self.schedule.pause_after(due, number)).await?;
+                    self.records.locks.sleep(self.schedule.pause_after(due, number, attempt.ran_here())).await?;
                     continue;
                 }
                 _ => {}
@@ -172,25 +211,21 @@ impl Job {
     }
 
     fn own_lock(&self) -> LockRequest {
-        LockRequest { engine: self.engine.clone(), keys: self.keys.clone(), options: self.options }
-    }
-
-    /// Asks for the lock on `<job>@<ending>`.
-    fn lock(&self, ending: impl Display) -> LockRequest {
-        LockRequest { keys: vec![format!("{}@{ending}", self.name)], ..self.own_lock() }.fencing_token(false)
+        let request = self.records.locks.lock_all(&self.keys).with(|_| self.records.options);
+        match self.max_hold {
+            Some(max_hold) => request.max_hold(max_hold),
+            None => request,
+        }
     }
 
     /// Pauses after an error that may pass, or that somebody may fix in the store. Returns any other.
     async fn recover(&self, error: LockError) -> Result<(), LockError> {
-        if !error.is_transient() && !matches!(error, LockError::Lost { .. } | LockError::Store { .. }) {
-            return Err(error);
-        }
-        self.sleep(Duration::from_millis(fastrand::u64(500..1_000))).await
-    }
-
-    async fn sleep(&self, time: Duration) -> Result<(), LockError> {
-        let closing = self.engine.until(Time::now().saturating_add(time), self.engine.closing()).await?;
-        closing.map_or(Ok(()), |()| Err(LockError::ShuttingDown))
+        let pause = match error {
+            _ if error.is_transient() || error.is_lost() => Duration::from_millis(fastrand::u64(500..1_000)),
+            LockError::Store { .. } => PAUSE_AFTER_REFUSAL,
+            error => return Err(error),
+        };
+        self.records.locks.sleep(pause).await
     }
 }
 

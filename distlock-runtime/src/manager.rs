@@ -30,6 +30,7 @@ pub use self::on_drop::{DetachableRequest, OnDrop};
 pub use self::operator::LockList;
 pub use self::request::LockRequest;
 use crate::call::Engine;
+use crate::clock::Time;
 use crate::key::Key;
 use crate::options::Defaults;
 use crate::store::{Store, Unsupported};
@@ -245,6 +246,7 @@ impl LockManager {
     /// - A closure of [`Lease::spawn_blocking`](crate::Lease::spawn_blocking).
     /// - A task that has asked for a guard before the shutdown, until that guard is dropped. A task to which the guard was moved can't take
     ///   further locks.
+    /// - A task that has called [`delay_shutdown`](Self::delay_shutdown).
     ///
     /// Guards, closures and functions with `on_lost = finish` aren't stopped, but their locks are freed. If the store can't be reached,
     /// this returns about two seconds after the deadline, and the locks expire.
@@ -254,6 +256,28 @@ impl LockManager {
     /// If the future is dropped, the lock manager stays closed. Locks that are still held are released when their functions end.
     pub async fn shutdown(&self, deadline: Duration) {
         self.engine.shutdown(deadline).await;
+    }
+
+    /// Waits for some time, unless the lock manager shuts down. It is for the pauses of a loop that ends with the lock manager.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::ShuttingDown`] as soon as a [shutdown](Self::shutdown) has begun.
+    ///
+    /// # Cancel safety
+    ///
+    /// You can drop the future at any time.
+    pub async fn sleep(&self, time: Duration) -> Result<(), LockError> {
+        self.engine.watchdog.ensure_not_forked()?;
+        let closing = self.engine.until(Time::now().saturating_add(time), self.engine.closing()).await?;
+        closing.map_or(Ok(()), |()| Err(LockError::ShuttingDown))
+    }
+
+    /// Makes the calling task a holder until the returned value is dropped: a [shutdown](Self::shutdown) waits for it until the deadline, and
+    /// grants it locks. Call it inside a locked function whose caller has more to do afterwards.
+    #[must_use = "the shutdown waits only while this value exists"]
+    pub fn delay_shutdown(&self) -> impl Send + Sync + use<> {
+        self.engine.delay_shutdown()
     }
 
     /// Ends the lock manager as [`shutdown`](Self::shutdown) does, from synchronous code. At the deadline, a `blocking` function loses its lock,

@@ -33,7 +33,6 @@ pub struct Options {
     at_most_once: bool,
     settle: Option<Duration>,
     leads: bool,
-    is_of_job: bool,
 }
 
 /// Tells who may hold a lock at the same time. In the attribute, write `mode = read` or `mode = write`.
@@ -108,7 +107,6 @@ impl Options {
             at_most_once: false,
             settle: None,
             leads: false,
-            is_of_job: false,
         }
     }
 
@@ -232,7 +230,7 @@ impl Options {
         }
     }
 
-    /// The same for the locks of a scheduled job. The job enforces `max_hold` itself, so that is returned apart.
+    /// The same for the locks of a scheduled job. Not all of them have its `max_hold`, so that is returned apart.
     #[cfg(feature = "idempotent")]
     pub(crate) fn of_job(self) -> Result<(Options, Option<Duration>), LockError> {
         let given = [
@@ -245,7 +243,12 @@ impl Options {
         ];
         match given.into_iter().find(|(is_given, ..)| *is_given) {
             Some((_, option, reason)) => Err(invalid(option, reason)),
-            None => Ok((Options { max_hold: None, is_of_job: true, ..self }, self.max_hold)),
+            None => {
+                // A job may have a `max_hold` below its ttl, and a lock may not.
+                let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
+                let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
+                Ok((Options { ttl, max_hold: None, ..self }, max_hold))
+            }
         }
     }
 
@@ -254,6 +257,10 @@ impl Options {
             Some(_) if self.idempotent.is_some() => Err(invalid(
                 "min_hold",
                 "an idempotent call already keeps others from repeating its work; leave it out",
+            )),
+            Some(min_hold) if min_hold > Options::MAX_TTL / 2 => Err(invalid(
+                "min_hold",
+                format!("{min_hold:?}; it can be at most 12 h; for work once a day, use `idempotent` or `schedule`"),
             )),
             Some(min_hold) if min_hold > ttl / 2 => Err(invalid(
                 "min_hold",
@@ -330,7 +337,6 @@ impl Options {
             at_most_once: self.at_most_once,
             settle: self.settle,
             leads: self.leads,
-            is_of_job: self.is_of_job,
             command_timeout: defaults.command_timeout.min(ttl / 3),
         })
     }

@@ -87,7 +87,6 @@ impl Request {
             timeout,
             fenced: self.terms.fencing_token,
             idempotent: self.result_key() == Some(key),
-            is_of_job: self.terms.is_of_job,
             ..Lock::new(key.as_str(), token, self.terms.ttl)
         }
     }

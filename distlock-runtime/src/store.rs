@@ -96,7 +96,7 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
-pub(crate) use self::marks::{MARK_SUFFIX, is_mark};
+pub(crate) use self::marks::{MARK_SUFFIX, is_listed, is_mark};
 pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};
 pub use self::status::{Holder, LockStatus, Pages, SavedResult, Waiter};
@@ -261,11 +261,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         paged((), |()| ready(Err(lacks("list"))))
     }
 
-    /// Lists the keys that begin with `prefix`, end with `%distlock.mark` and have a saved result, in pages as [`list`](Self::list) does.
-    /// Calls with `at_most_once` save their marks there. Only the list of keys in doubt needs this. By default, this fails.
+    /// Lists the keys that begin with `prefix`, end with `suffix` and have a saved result, in pages as [`list`](Self::list) does. The suffix
+    /// is `%distlock.` and a word. Only the lists of jobs and of keys in doubt need this. By default, this fails.
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        let _ = (prefix, suffix, timeout);
+        pages((), |()| ready(Err(lacks("list_results"))))
+    }
+
+    /// Lists the keys under which calls with `at_most_once` have saved their marks. By default, this calls
+    /// [`list_results`](Self::list_results) with the suffix `%distlock.mark`.
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        let _ = (prefix, timeout);
-        pages((), |()| ready(Err(lacks("list_marks"))))
+        self.list_results(prefix, MARK_SUFFIX, timeout)
     }
 
     /// Marks the holders of a key as revoked, and returns them. It frees nothing, and shortens no lease. By default, this fails.

@@ -68,7 +68,7 @@ fn stores() -> Vec<Store> {
     #[cfg(feature = "kubernetes")]
     stores.push(Store {
         is_missing: harness::kubernetes::is_missing(),
-        ..Store::new("kubernetes", &[Fencing, Servers, Url], fixture::kubernetes::Kubernetes::start)
+        ..Store::new("kubernetes", &[Fencing, Results, Servers, Url], fixture::kubernetes::Kubernetes::start)
     });
     stores
 }
@@ -146,7 +146,7 @@ fn main() -> ExitCode {
         stores.retain(|store| store.family == family);
         assert!(
             !stores.is_empty(),
-            "this build has no store `{family}`; if that is a store, add `--features {family}`"
+            "this build has no store `{family}`; postgres, mysql, etcd, zookeeper and kubernetes need the feature of their name"
         );
     }
     let trials = schedule(stores);

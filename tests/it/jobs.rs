@@ -1,12 +1,16 @@
 //! The forms of `#[scheduled]`.
 
+use std::cell::Cell;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use distlock::{LockError, LockManager, Schedule, scheduled};
+use distlock::{LockError, LockManager, OnLost, Schedule, scheduled};
+use harness::eventually::eventually;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tracing::Level;
 
+use crate::events;
 use crate::fixture::LONG;
 
 struct Shop {
@@ -60,5 +64,79 @@ async fn a_job_that_can_never_run_returns_the_reason() {
         let ended = request.schedule(Schedule::every(LONG), |_| pending::<Result<(), String>>()).await;
         let error = ended.unwrap_err().to_string().replace(',', "");
         assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn max_hold_ends_the_lease_of_a_closure_that_hangs() {
+    for on_lost in [OnLost::Cancel, OnLost::Finish] {
+        let locks = LockManager::in_memory();
+        let (ends, mut ended) = unbounded_channel();
+        let request = locks.lock("hangs").ttl(LONG).max_hold(Duration::from_secs(1)).on_lost(on_lost);
+        tokio::spawn(request.schedule(Schedule::every(Duration::from_secs(1)), move |run| {
+            let (lease, ends) = (run.lease.clone(), ends.clone());
+            async move {
+                let hang = move || {
+                    while lease.ensure_held().is_ok() {
+                        std::thread::sleep(Duration::from_millis(10));
+                    }
+                    let _ = ends.send(());
+                };
+                run.lease.spawn_blocking(hang).await?;
+                pending::<Result<(), LockError>>().await
+            }
+        }));
+        tokio::time::timeout(LONG, ended.recv()).await.expect("the lease ends");
+        let error = async || locks.job_status("hangs").await.unwrap()?.last_error;
+        eventually("the failure", async || error().await.is_some_and(|error| error.contains("max_hold"))).await;
+        locks.shutdown(Duration::ZERO).await;
+    }
+}
+
+#[tokio::test]
+async fn a_job_warns_of_what_would_lose_or_add_runs() {
+    events::listen();
+    let (locks, other) = (LockManager::in_memory(), LockManager::in_memory());
+    let job = |locks: &LockManager, key: &str, expression| {
+        let schedule = Schedule::cron(expression, "Europe/Berlin").unwrap();
+        locks.lock(key).schedule(schedule, |_| pending::<Result<(), String>>())
+    };
+    tokio::spawn(job(&locks, "job:alone", "@yearly"));
+    tokio::spawn(job(&other, "job:alone", "@yearly"));
+    tokio::spawn(job(&locks, "job:twice", "@yearly"));
+    tokio::spawn(job(&locks, "job:twice", "@monthly"));
+    tokio::spawn(job(&locks, "job:ambiguous", "0 3 */2 * MON"));
+    tokio::spawn(locks.lock("job:outer").run(job(&locks, "job:inner", "@yearly")));
+    for (key, warning) in [("job:twice", "same key"), ("job:ambiguous", "`+`"), ("job:inner", "inside a locked")] {
+        eventually(warning, async || events::seen_with(Level::WARN, key).concat().contains(warning)).await;
+    }
+    let start = || events::seen_with(Level::INFO, "job:alone");
+    eventually("both starts", async || start().len() == 2).await;
+    assert!(start()[0].contains("-01-01T00:00:00+01:00[Europe/Berlin]"), "{:?}", start());
+    assert_eq!(events::seen_with(Level::WARN, "job:alone"), [""; 0]);
+}
+
+#[derive(Clone)]
+struct Settings {
+    name: &'static str,
+    period: Duration,
+}
+
+impl Shop {
+    /// `Cell` is `Send` and not `Sync`.
+    #[scheduled(key = "shapes:<name>", every = period, manager = self.locks)]
+    async fn shapes(self: Arc<Self>, Settings { name, period }: Settings, count: Cell<u8>) {
+        count.set(1);
+        tokio::spawn(async move { self.runs.send((name.to_owned(), UNIX_EPOCH)) });
+    }
+}
+
+#[tokio::test]
+async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
+    let (runs, mut ran) = unbounded_channel();
+    let shop = Arc::new(Shop { locks: LockManager::in_memory(), period: LONG, runs });
+    tokio::spawn(shop.shapes(Settings { name: "a", period: Duration::from_secs(1) }, Cell::new(0)));
+    for _ in 0..2 {
+        assert_eq!(ran.recv().await.unwrap().0, "a");
     }
 }

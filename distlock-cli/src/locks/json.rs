@@ -27,7 +27,10 @@ pub(super) fn doubt(doubt: &Doubt) -> Value {
 
 pub(super) fn job(job: &JobStatus) -> Value {
     json!({
+        "key": job.key,
         "schedule": job.schedule,
+        "next_due": job.next_due.and_then(timestamp),
+        "next_due_date": job.next_due_date,
         "last_due": job.last_due.and_then(timestamp),
         "last_end": job.last_end.and_then(timestamp),
         "last_error": job.last_error,

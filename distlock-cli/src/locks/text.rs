@@ -73,16 +73,35 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
     parts.join("\n")
 }
 
+pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
+    if jobs.is_empty() {
+        return none("jobs are scheduled", prefix);
+    }
+    let row =
+        |job: &JobStatus| [quoted(&job.key), job.schedule.clone(), known(job.next_due_date.clone()), last_run(job)];
+    table([["JOB", "SCHEDULE", "NEXT DUE", "LAST RUN"].map(str::to_owned)].into_iter().chain(jobs.iter().map(row)))
+}
+
 pub(super) fn job(job: &JobStatus) -> String {
-    let time = |time: Option<SystemTime>| time.and_then(timestamp).unwrap_or_else(|| "never".to_owned());
-    let outcome = job.last_error.as_ref().map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
-    let last = format!("due {}, ended {}, {outcome}", time(job.last_due), time(job.last_end));
     let rows = [
         ("schedule", job.schedule.clone()),
-        ("last run", if job.last_due.is_some() { last } else { time(None) }),
-        ("last success", time(job.last_success)),
+        ("next due", known(job.next_due_date.clone())),
+        ("last run", last_run(job)),
+        ("last success", or_never(job.last_success)),
     ];
     format!("\n{}", table(rows.map(|(name, value)| [name.to_owned(), value])))
+}
+
+fn last_run(job: &JobStatus) -> String {
+    let outcome = job.last_error.as_ref().map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
+    match job.last_due {
+        Some(_) => format!("due {}, ended {}, {outcome}", or_never(job.last_due), or_never(job.last_end)),
+        None => or_never(None),
+    }
+}
+
+fn or_never(time: Option<SystemTime>) -> String {
+    time.and_then(timestamp).unwrap_or_else(|| "never".to_owned())
 }
 
 pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {

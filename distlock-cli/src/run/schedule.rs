@@ -1,15 +1,19 @@
 //! `schedule`: runs the command at each due time, until a signal ends it.
 
 use std::cell::Cell;
+use std::env;
+use std::ffi::OsStr;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use distlock::{JobRun, LockError, OnLost, Schedule};
+use rustix::fs::{Access, access};
 use rustix::process::{Signal, kill_process};
 
 use super::job::{Job, Phase};
 use super::signals::{Signals, code_of};
-use crate::arguments::{self, Store};
+use crate::arguments::{self, Store, unquoted};
 use crate::failure::{Outcome, note};
 
 const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
@@ -19,6 +23,10 @@ const DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> Outcome {
     let times = times(&arguments)?;
+    if let Some(program) = arguments.program.command.first().filter(|program| !is_executable(program)) {
+        // It may be installed before the first due time.
+        note(&format!("warning: `{}` doesn't exist or can't be executed, so its runs will fail", program.display()));
+    }
     let locks = match super::builder(store)?.build().await {
         Err(error) if error.is_transient() => {
             note(&format!("{error}; waiting for the store"));
@@ -51,10 +59,29 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
 
 fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     let times = match &arguments.cron {
-        Some(expression) => Schedule::cron(expression, &arguments.tz)?,
+        Some(expression) => Schedule::cron(expression, arguments.tz.as_deref().unwrap_or_else(default_zone))?,
         None => Schedule::every(arguments.every.unwrap_or_default()),
     };
     Ok(arguments.start_within.into_iter().fold(times.attempts(arguments.attempts), Schedule::start_within))
+}
+
+/// Returns UTC. A crontab would take the zone from a variable, so this warns of one that names another.
+fn default_zone<'a>() -> &'a str {
+    let is_other =
+        |zone: String| !["", "UTC", "UTC0", "Etc/UTC", "GMT"].contains(&unquoted(&zone).trim_start_matches(':'));
+    if let Some(name) = ["CRON_TZ", "TZ"].into_iter().find(|name| env::var(name).is_ok_and(is_other)) {
+        note(&format!("warning: {name} is ignored, and `--cron` means UTC; set the time zone with `--tz`"));
+    }
+    "UTC"
+}
+
+/// Looks for a program as `execvp` does.
+fn is_executable(program: &OsStr) -> bool {
+    let is_program = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    if program.as_encoded_bytes().contains(&b'/') {
+        return is_program(program.as_ref());
+    }
+    env::var_os("PATH").is_none_or(|folders| env::split_paths(&folders).any(|folder| is_program(&folder.join(program))))
 }
 
 async fn run(arguments: &arguments::Schedule, run: JobRun, phase: &Cell<Phase>) -> Result<(), String> {

@@ -96,3 +96,22 @@ async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
     kill_process_group(pid(&child), Signal::INT).unwrap();
     assert_eq!(ended(child).await.code, Some(0));
 }
+
+#[tokio::test]
+async fn the_start_names_the_next_due_time_and_what_would_go_wrong() {
+    let server = Server::start().await;
+    let mut command = distlock(&server.url(), "schedule report --cron @yearly ./no-such-program");
+    let mut child = command.env("TZ", "Europe/Berlin").env("DISTLOCK_STORE_PREFIX", "\"lock:\"").spawn().unwrap();
+    let (mut lines, mut notes) = (BufReader::new(child.stderr.take().unwrap()).lines(), String::new());
+    while !notes.contains("next_due") {
+        notes += &soon("a note", lines.next_line()).await.unwrap().unwrap();
+    }
+    let next_due = "-01-01T00:00:00+00:00[UTC]";
+    for part in ["TZ is ignored", "`./no-such-program` doesn't exist", "DISTLOCK_STORE_PREFIX", next_due] {
+        assert!(notes.contains(part), "{part}: {notes}");
+    }
+    for line in ["show report", "list --jobs", "list rep --jobs --json"] {
+        let Ended { stdout, .. } = output(&mut distlock(&server.url(), line)).await;
+        assert!(stdout.contains("report") && stdout.contains(next_due), "{line}: {stdout}");
+    }
+}

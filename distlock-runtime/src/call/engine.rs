@@ -159,9 +159,8 @@ impl Engine {
     }
 
     /// Has a shutdown wait for the calling task, and grant it locks, until the result is dropped.
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn finish_work(self: &Arc<Self>) -> Box<dyn Send + Sync> {
-        Box::new((self.guards.count(), self.clone().enter_again()))
+    pub(crate) fn delay_shutdown(self: &Arc<Self>) -> impl Send + Sync + use<> {
+        (self.guards.count(), self.clone().enter_again())
     }
 
     /// Fails if a shutdown refuses the caller.

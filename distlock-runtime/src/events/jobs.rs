@@ -2,9 +2,8 @@
 
 use tracing::{error, info, warn};
 
-use super::ShownKeys;
-use crate::LockError;
 use crate::text::OneLine;
+use crate::{LockError, LockManager};
 
 /// How an attempt has ended.
 pub(crate) enum Outcome {
@@ -19,8 +18,8 @@ pub(crate) struct JobLog {
 }
 
 impl JobLog {
-    pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
-        let log = JobLog { key: OneLine(&shown.in_event(key)).to_string() };
+    pub(crate) fn new(key: &str, locks: &LockManager) -> JobLog {
+        let log = JobLog { key: OneLine(&locks.engine.shown_keys.in_event(key)).to_string() };
         // An alert sees a counter rise only if it was there before.
         for result in ["succeeded", "failed", "skipped"] {
             log.count(result, 0);
@@ -28,28 +27,42 @@ impl JobLog {
         log
     }
 
-    pub(crate) fn attempt_ended(&self, due: u64, attempt: u32, outcome: &Outcome) {
+    pub(crate) fn scheduled(&self, schedule: &str, next_due: Option<&str>) {
+        info!(target: "distlock", key = self.key, schedule, next_due, "job is scheduled");
+    }
+
+    /// Warns of a mistake that the job goes on with.
+    pub(crate) fn advise(&self, problem: &str, advice: &str) {
+        warn!(target: "distlock", key = self.key, advice, "{problem}");
+    }
+
+    pub(crate) fn clock_was_set_back(&self, seconds: u64) {
+        let problem = format!("the clock was set back by {seconds} s or more, and the job goes on from the new time");
+        self.advise(&problem, "check the clock; due times whose outcomes are still saved don't run again");
+    }
+
+    pub(crate) fn attempt_ended(&self, due: u64, date: &str, attempt: u32, outcome: &Outcome) {
         let key = &self.key;
         match outcome {
             Outcome::Succeeded { .. } => {
-                info!(target: "distlock", key, due, attempt, "job succeeded");
+                info!(target: "distlock", key, due, date, attempt, "job succeeded");
                 self.count("succeeded", 1);
             }
             Outcome::Failed { error, .. } => {
-                error!(target: "distlock", key, due, attempt, error = %OneLine(error), "job failed");
+                error!(target: "distlock", key, due, date, attempt, error = %OneLine(error), "job failed");
                 self.count("failed", 1);
             }
             Outcome::Skipped => {
-                warn!(target: "distlock", key, due, attempt, skipped = 1, "job was skipped, because it couldn't start in time");
+                warn!(target: "distlock", key, due, date, attempt, skipped = 1, "job was skipped, because it couldn't start in time, or a later due time has run");
                 self.count("skipped", 1);
             }
         }
     }
 
-    pub(crate) fn missed(&self, before: u64, skipped: usize) {
+    pub(crate) fn missed(&self, before: u64, date: &str, skipped: usize) {
         if skipped > 0 {
             let text = "job was skipped, because a run took too long, or no replica could reach the store";
-            warn!(target: "distlock", key = self.key, before, skipped, "{text}");
+            warn!(target: "distlock", key = self.key, before, date, skipped, "{text}");
             self.count("skipped", skipped as u64);
         }
     }

@@ -39,6 +39,12 @@ pub(crate) fn prefix_ignored() {
     warn!(target: "distlock", "{text}");
 }
 
+pub(crate) fn prefix_cleaned() {
+    let text = "DISTLOCK_STORE_PREFIX is empty, or has quotes or white space around it. This process ignores that, and a command of an \
+                older version doesn't, so the two wouldn't exclude each other";
+    warn!(target: "distlock", advice = "correct or unset the variable on all machines at once", "{text}");
+}
+
 pub(crate) fn lock_order(text: &str) {
     warn!(target: "distlock", "{text}");
 }

@@ -1,6 +1,6 @@
 //! One attempt at one due time. All replicas ask for it: one runs it, and the others wait to hear its outcome or to take over.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use super::{Job, JobRun, NAME, now, until};
 use crate::clock::Time;
 use crate::events::{Outcome, contained};
 use crate::options::Options;
-use crate::{Lease, LockError, Release};
+use crate::{Lease, LockError, LostReason, Release};
 
 /// For how long after a run was last seen a replica may take it over. It is well below the time for which an outcome is kept. So a replica
 /// that was paused doesn't repeat a run whose outcome has expired.
@@ -25,6 +25,9 @@ const LONGEST_WAIT: Duration = Duration::from_secs(10 * 60);
 
 const SHORTEST_WAIT: Duration = Duration::from_millis(100);
 
+/// The time for the requests around a run.
+const MARGIN: Duration = Duration::from_secs(5);
+
 pub(super) struct Attempt<'a> {
     job: &'a Job,
     due: u64,
@@ -32,11 +35,17 @@ pub(super) struct Attempt<'a> {
     next_due: u64,
     /// Until when this replica may take over, in nanoseconds of its monotonic clock.
     takeover: AtomicU64,
+    has_run: AtomicBool,
 }
 
 impl Attempt<'_> {
     pub(super) fn new(job: &Job, due: u64, number: u32) -> Attempt<'_> {
-        Attempt { job, due, number, next_due: job.schedule.next(due).unwrap_or(u64::MAX), takeover: AtomicU64::new(0) }
+        let next_due = job.schedule.next(due).unwrap_or(u64::MAX);
+        Attempt { job, due, number, next_due, takeover: AtomicU64::new(0), has_run: AtomicBool::new(false) }
+    }
+
+    pub(super) fn ran_here(&self) -> bool {
+        self.has_run.load(Ordering::Relaxed)
     }
 
     /// Returns `None` if the store was away until the next due time. The replica that runs next counts this one as skipped.
@@ -67,15 +76,30 @@ impl Attempt<'_> {
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
         let Attempt { job, due, number, .. } = *self;
+        let mut request = match number {
+            1 => job.records.lock(format_args!("@{due}")),
+            _ => job.records.lock(format_args!("@{due}/{number}")),
+        };
+        // A run that blocks its task would keep this lock, and all replicas would wait for it. So with `max_hold`, this lock has a limit, too:
+        // the wait for the job's lock, and the run. The run before may take `max_hold` beyond the next due time.
+        let mut max_wait = Options::MAX_WAIT;
+        if let Some(max_hold) = job.max_hold {
+            max_wait = max_wait.min(until(self.next_due).unwrap_or_default().saturating_add(max_hold));
+            request = request.max_hold(max_hold.saturating_add(max_wait + MARGIN));
+        }
         // Set if this replica has decided the outcome. A shutdown then waits for the status, too.
         let decided = OnceLock::new();
+        let asked = Time::now();
         let decide = async {
-            let outcome = self.run_alone(work).await?;
-            decided.get_or_init(|| job.engine.finish_work());
-            job.log.attempt_ended(due, number, &outcome);
+            if Time::now().saturating_since(asked) > SHORTEST_WAIT && !self.time_left().is_zero() {
+                // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
+                self.saw_run(Time::now());
+            }
+            let outcome = self.run_alone(max_wait, work).await?;
+            decided.get_or_init(|| job.records.locks.delay_shutdown());
+            job.log.attempt_ended(due, &job.schedule.date(due), number, &outcome);
             Ok::<_, LockError>(encode(&outcome))
         };
-        let request = if number == 1 { job.lock(due) } else { job.lock(format_args!("{due}/{number}")) };
         let outcome = decode(&request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await?);
         if decided.get().is_some() {
             job.record(due, number, &outcome).await;
@@ -86,37 +110,46 @@ impl Attempt<'_> {
     /// Runs the job under its own lock, if there is still time. An error saves nothing, so the next replica runs it.
     async fn run_alone<F: Future<Output = Result<(), String>>>(
         &self,
+        max_wait: Duration,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
-        let outer = Lease::current().unwrap_or_else(Lease::none);
-        if outer.request().context.attempts() > 1 && !self.time_left().is_zero() {
-            // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
-            self.saw_run(Time::now());
-        }
+        let outer = current_lease()?;
         if self.time_to_start().is_zero() {
             return Ok(Outcome::Skipped);
         }
-        let has_begun = AtomicBool::new(false);
+        let has_lock = AtomicBool::new(false);
         let run = async {
-            has_begun.store(true, Ordering::Relaxed);
-            if self.time_to_start().is_zero() { Ok(Outcome::Skipped) } else { self.run(work).await }
+            has_lock.store(true, Ordering::Relaxed);
+            if self.time_to_start().is_zero() || !self.job.start_run(self.due).await? {
+                return Ok(Outcome::Skipped);
+            }
+            self.run(work).await
         };
         // The outcome is saved without waiting for this release.
         let request = self.job.own_lock().release(Release::Background);
-        let call = pin!(request.wait(self.time_to_start().clamp(SHORTEST_WAIT, Options::MAX_WAIT)).run(run));
+        let call = pin!(request.wait(self.time_to_start().clamp(SHORTEST_WAIT, max_wait)).run(run));
         let ended = match select(pin!(outer.stopping()), call).await {
-            Either::Left(((), call)) if has_begun.load(Ordering::Relaxed) => call.await,
+            Either::Left(((), call)) if has_lock.load(Ordering::Relaxed) => call.await,
             Either::Left(_) => Err(interruption(&outer)),
             Either::Right((ended, _)) => ended,
         };
-        ended.or_else(|error| if error.is_busy() { Ok(Outcome::Skipped) } else { Err(error) })
+        match ended {
+            Err(LockError::Busy { .. }) if !has_lock.load(Ordering::Relaxed) => Ok(Outcome::Skipped),
+            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => {
+                Ok(Outcome::Failed { ended: now(), error: "it was stopped after `max_hold`".to_owned() })
+            }
+            ended => ended,
+        }
     }
 
     async fn run<F: Future<Output = Result<(), String>>>(
         &self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Outcome, LockError> {
-        let lease = Lease::current().unwrap_or_else(Lease::none);
+        let lease = current_lease()?;
+        // The requests before may have outlasted the lease, and with `OnLost::Finish` nothing has stopped them.
+        lease.ensure_held()?;
+        self.has_run.store(true, Ordering::Relaxed);
         let run =
             JobRun { due: UNIX_EPOCH + Duration::from_secs(self.due), attempt: self.number, lease: lease.clone() };
         let mut work = pin!(async { work(run).await });
@@ -124,14 +157,16 @@ impl Attempt<'_> {
             self.saw_run(Time::now());
             contained(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         });
-        let ended = match self.job.max_hold {
-            Some(time) => self.job.engine.until(Time::now().saturating_add(time), running).await?,
-            None => Some(running.await),
+        // `max_hold` also stops a job with `OnLost::Finish`.
+        let held_too_long = async {
+            if lease.lost().await != LostReason::HeldTooLong {
+                pending::<()>().await;
+            }
         };
-        match ended.unwrap_or_else(|| Err("it was stopped after `max_hold`".to_owned())) {
-            Ok(()) => Ok(Outcome::Succeeded { ended: now() }),
-            Err(_) if lease.is_stopping() => Err(interruption(&lease)),
-            Err(error) => Ok(Outcome::Failed { ended: now(), error }),
+        match select(pin!(running), pin!(held_too_long)).await {
+            Either::Left((Ok(()), _)) => Ok(Outcome::Succeeded { ended: now() }),
+            Either::Left((Err(error), _)) if !lease.is_stopping() => Ok(Outcome::Failed { ended: now(), error }),
+            _ => Err(interruption(&lease)),
         }
     }
 
@@ -152,6 +187,11 @@ impl Attempt<'_> {
         let limit = self.job.schedule.start_within.map(|time| until(self.due.saturating_add(time.as_secs())));
         self.time_left().min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
     }
+}
+
+/// Each caller runs under a lock, so this doesn't fail.
+fn current_lease() -> Result<Lease, LockError> {
+    Lease::current().ok_or(LockError::ShuttingDown)
 }
 
 fn interruption(lease: &Lease) -> LockError {

@@ -1,6 +1,6 @@
-//! Cron expressions. `distlock-macros/src/scheduled/cron.rs` makes the same checks while compiling.
+//! The due times of a cron expression in a time zone. `distlock_duration::cron` reads the expression, also for the attribute.
 
-use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use croner::JobType;
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
@@ -14,36 +14,55 @@ pub(super) struct Cron {
     zone: TimeZone,
     /// The expression and the zone, whatever their case and spacing were.
     pub(super) text: String,
+    pub(super) warning: Option<String>,
 }
 
 impl Cron {
     pub(super) fn new(expression: &str, tz: &str) -> Result<Cron, LockError> {
-        let fields: Vec<_> = expression.split_whitespace().collect();
-        let expression = fields.join(" ").to_uppercase();
-        let wrong = |why: &str| invalid("cron", format!("`{}` {}", OneLine(&expression), OneLine(why)));
-        if (fields.len() != 5 && !expression.starts_with('@')) || expression.len() > 1_000 {
-            let hint = if fields.len() > 5 { "; leave out the seconds" } else { "" };
-            return Err(wrong(&format!(
-                "needs five fields, in 1,000 bytes: minute, hour, day, month and weekday, as in `0 2 * * *`{hint}"
-            )));
-        }
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
-        let pattern = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(&expression);
-        let pattern = pattern.map_err(|error| wrong(&format!("can't be read: {error}")))?;
+        let wrong = |problem: String| invalid("cron", format!("it {}", OneLine(&problem)));
+        let distlock_duration::cron::Expression { pattern, text, warning } =
+            distlock_duration::cron::parse(expression).map_err(wrong)?;
         // With the machine's database, the replicas could disagree.
         let zone = TimeZoneDatabase::bundled().get(tz.trim()).ok().filter(|zone| !zone.is_unknown());
         let unknown = || invalid("tz", format!("`{}` is no time zone; write one such as `Europe/Berlin`", OneLine(tz)));
         let zone = zone.ok_or_else(unknown)?;
-        let text = format!("{expression} in {}", zone.iana_name().unwrap_or("UTC"));
-        let cron = Cron { pattern, zone, text };
-        cron.next(0).map(|_| cron).ok_or_else(|| wrong("matches no date"))
+        let text = format!("{text} in {}", zone.iana_name().unwrap_or("UTC"));
+        Ok(Cron { pattern, zone, text, warning })
     }
 
     pub(super) fn next(&self, time: u64) -> Option<u64> {
-        let start = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned_datetime(self.zone.clone());
-        let due = self.pattern.find_next_occurrence(&start, false).ok()?;
-        due.timestamp().as_second().try_into().ok()
+        let start = timestamp(time)?;
+        let due = self.find_after(start, self.zone.clone())?;
+        self.end_of_missed_gap(start, due).unwrap_or(due).as_second().try_into().ok()
     }
+
+    /// Returns the end of a gap before `due` in which the clocks skip a fixed time of the expression. croner misses one that ends at midnight.
+    fn end_of_missed_gap(&self, start: Timestamp, due: Timestamp) -> Option<Timestamp> {
+        let mut offset = self.zone.to_offset(start);
+        let is_fixed = self.pattern.determine_job_type() == JobType::FixedTime;
+        for change in self.zone.following(start).take_while(|change| is_fixed && change.timestamp() < due) {
+            let time = change.timestamp().as_second();
+            let gap = i64::from(change.offset().seconds() - offset.seconds());
+            let without_change = self.find_after(Timestamp::from_second(time - 1).ok()?, TimeZone::fixed(offset))?;
+            if without_change.as_second() < time + gap {
+                return Some(change.timestamp());
+            }
+            offset = change.offset();
+        }
+        None
+    }
+
+    fn find_after(&self, time: Timestamp, zone: TimeZone) -> Option<Timestamp> {
+        Some(self.pattern.find_next_occurrence(&time.to_zoned_datetime(zone), false).ok()?.timestamp())
+    }
+
+    pub(super) fn date(&self, time: u64) -> String {
+        timestamp(time).map(|time| time.to_zoned_datetime(self.zone.clone()).to_string()).unwrap_or_default()
+    }
+}
+
+fn timestamp(time: u64) -> Option<Timestamp> {
+    Timestamp::from_second(time.try_into().ok()?).ok()
 }
 
 #[cfg(test)]
@@ -70,6 +89,7 @@ mod tests {
             ("30 1 * * *", "America/New_York", ["11-06T05:30", "11-07T05:30", "11-08T06:30"]),
             ("15 2 * * *", "Australia/Lord_Howe", ["10-01T15:45", "10-02T15:30", "10-03T15:15"]),
             ("45 1 * * *", "Australia/Lord_Howe", ["04-02T14:45", "04-03T14:45", "04-04T15:15"]),
+            ("0 23 * * SAT", "America/Nuuk", ["03-21T01:00", "03-28T01:00", "04-04T00:00"]),
         ];
         for (expression, tz, dues) in table {
             let schedule = Schedule::cron(expression, tz).unwrap();
@@ -90,15 +110,54 @@ mod tests {
     }
 
     #[test]
+    fn days_and_weekdays_combine_as_in_a_crontab() {
+        for (expression, dues, warns) in [
+            ("0 3 */1 * 1", ["01-04", "01-11", "01-18"], false),
+            ("0 3 15 * */1", ["01-15", "02-15", "03-15"], false),
+            ("0 3 1-7 * */7", ["01-03", "02-07", "03-07"], false),
+            ("0 3 */100,1-7 * MON", ["01-04", "02-01", "03-01"], false),
+            ("0 3 2 * MON", ["01-02", "01-04", "01-11"], false),
+            ("0 3 */10 * MON", ["01-01", "01-04", "01-11"], true),
+            ("0 3 * * MON/2", ["01-01", "01-03", "01-04"], true),
+            ("*/90 3 * * *", ["01-01", "01-02", "01-03"], true),
+        ] {
+            let schedule = Schedule::cron(expression, "UTC").unwrap();
+            let found: Vec<_> = schedule.after(time("01-01T00:00")).take(3).collect();
+            assert_eq!(found, dues.map(|day| time(&format!("{day}T03:00"))), "{expression}");
+            assert_eq!(schedule.warning().is_some(), warns, "{expression}");
+        }
+    }
+
+    #[test]
+    fn a_date_names_its_zone() {
+        let schedule = Schedule::parse(&Schedule::cron("@daily", "Europe/Berlin").unwrap().to_string()).unwrap();
+        let due = schedule.next(time("01-01T00:00")).unwrap();
+        assert_eq!(schedule.date(due), "2027-01-02T00:00:00+01:00[Europe/Berlin]");
+    }
+
+    #[test]
     fn a_mistake_is_named() {
         for (expression, tz, cause) in [
             ("0 0 2 * * ?", "UTC", "leave out the seconds"),
-            ("0 25 * * *", "UTC", "can't be read"),
+            ("0 2 * * ? *", "UTC", "leave out the year"),
+            ("0 0 2 * * ? 2027", "UTC", "the seconds and the year"),
+            ("CRON_TZ=Europe/Berlin 0 2 * * *", "UTC", "`tz`"),
+            ("0 2 * * * curl -u me:secret", "UTC", "command"),
+            ("0 2 * * * # nightly", "UTC", "comment"),
+            ("@daily ./secret", "UTC", "command"),
+            ("0 1, 13 * * *", "UTC", "space"),
+            ("@every 5m", "UTC", "`every`"),
+            ("1h", "UTC", "`every`"),
+            ("@dialy", "UTC", "`@daily`"),
+            ("0 25 * * *", "UTC", "`25` as its hour; write 0 to 23"),
+            ("0 22-2 * * *", "UTC", "as its hour, and a range can't run backwards"),
+            ("0 2 * * FRI-MON", "UTC", "as its weekday, and a range can't run backwards"),
+            ("0 2 * * monday", "UTC", "`SUN` to `SAT`"),
             ("0 0 30 2 *", "UTC", "matches no date"),
             ("0 2 * * *", "Berlin", "no time zone"),
         ] {
             let error = Schedule::cron(expression, tz).unwrap_err().to_string();
-            assert!(error.contains(cause), "{error}");
+            assert!(error.contains(cause) && !error.to_lowercase().contains("secret"), "{error}");
         }
     }
 }

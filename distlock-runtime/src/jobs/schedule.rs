@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::iter::successors;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[cfg(feature = "cron")]
 use super::cron::Cron;
@@ -44,7 +44,7 @@ impl Schedule {
     /// Cargo feature `cron`.
     ///
     /// A fixed time that summer time skips is due when the gap ends. One that comes twice is due the first time. An expression with `*` or a
-    /// step in its hour or minute follows real time.
+    /// step in its hour or minute follows real time. An expression that versions of cron read differently gets a warning when its job starts.
     ///
     /// # Errors
     ///
@@ -61,9 +61,44 @@ impl Schedule {
     }
 
     /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the default, to 100. The pauses double from 10 s
-    /// on, and are shorter if the attempts wouldn't fit otherwise.
+    /// on, and are shorter if the attempts wouldn't fit otherwise. The process that has failed pauses up to 10 s longer, so another tries first.
     pub fn attempts(self, attempts: u32) -> Schedule {
         Schedule { attempts, ..self }
+    }
+
+    /// Returns the first due time after `time`, or `None` if there is none.
+    pub fn next_due(&self, time: SystemTime) -> Option<SystemTime> {
+        self.check().ok()?;
+        let next = self.next(time.duration_since(UNIX_EPOCH).ok()?.as_secs())?;
+        UNIX_EPOCH.checked_add(Duration::from_secs(next))
+    }
+
+    /// Reads the text of `Display`.
+    pub(super) fn parse(text: &str) -> Option<Schedule> {
+        #[cfg(feature = "cron")]
+        if let Some((expression, tz)) = text.split_once(" in ") {
+            return Schedule::cron(expression, tz).ok();
+        }
+        let seconds = text.strip_prefix("every ")?.strip_suffix('s')?.parse().ok()?;
+        Some(Schedule::every(Duration::from_secs(seconds))).filter(|schedule| schedule.check().is_ok())
+    }
+
+    /// Writes a time as a date with the schedule's zone.
+    pub(super) fn date(&self, time: u64) -> String {
+        match &self.times {
+            Times::Every(_) => humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time)).to_string(),
+            #[cfg(feature = "cron")]
+            Times::Cron(cron) => cron.date(time),
+        }
+    }
+
+    /// Says how the schedule is read, if its author may have meant something else.
+    pub(super) fn warning(&self) -> Option<&str> {
+        match &self.times {
+            Times::Every(_) => None,
+            #[cfg(feature = "cron")]
+            Times::Cron(cron) => cron.warning.as_deref(),
+        }
     }
 
     pub(super) fn check(&self) -> Result<(), LockError> {
@@ -85,7 +120,7 @@ impl Schedule {
     /// The first due time after `time`.
     pub(super) fn next(&self, time: u64) -> Option<u64> {
         match &self.times {
-            Times::Every(period) => (time / period.as_secs() + 1).checked_mul(period.as_secs()),
+            Times::Every(period) => (time / period.as_secs()).checked_add(1)?.checked_mul(period.as_secs()),
             #[cfg(feature = "cron")]
             Times::Cron(cron) => cron.next(time),
         }
@@ -110,11 +145,14 @@ impl Schedule {
         (Duration::from_secs(periods) + SKEW).min(Options::MAX_KEEP)
     }
 
-    /// All pauses together take at most half of the time in which an attempt may start.
-    pub(super) fn pause_after(&self, due: u64, attempt: u32) -> Duration {
+    /// The pause after a failed attempt. All pauses together take less than the time in which an attempt may start.
+    ///
+    /// The fault may be that of one replica. So the one that `has_failed` lets the others go first, also if its clock is a little ahead.
+    pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
         let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
         let longest = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
-        FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1)).min(longest)
+        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1)).min(longest);
+        if has_failed { pause + pause.min(FIRST_PAUSE) } else { pause }
     }
 }
 
@@ -151,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_pauses_double_and_fit_into_the_period() {
-        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt).as_millis());
+        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, false).as_millis());
         assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
         assert_eq!(pauses(every(2).attempts(4)), [250; 3]);
         assert_eq!(pauses(every(86_400).attempts(4).start_within(Duration::from_secs(120))), [10_000, 15_000, 15_000]);

@@ -1,79 +1,30 @@
-//! What a job saves: the outcome of each attempt, and its status. `docs/reference/formats.md` has the format.
+//! The status of a job: how far its runs have come, and which schedules it has.
+//!
+//! A job has several schedules during a deployment, or beside a canary. The status keeps each with the time `since` when it counts, until
+//! one of its due times has passed without a run while another schedule went on. A replica that starts makes up for its latest due time
+//! only if that is a missed due time of one of these schedules. So a new schedule starts nothing early, and a new spelling misses nothing.
 
-use std::time::{Duration, SystemTime};
+use std::collections::BTreeMap;
 
-use futures_util::TryFutureExt;
 use serde_json::{Value, json};
 
+use super::records::{era, number, text};
 use super::schedule::SKEW;
-use super::{Job, NAME, now};
-use crate::clock::from_unix_millis;
+use super::{Job, Schedule, now};
+use crate::LockError;
 use crate::events::Outcome;
-use crate::options::Options;
-use crate::{Key, LockError, LockManager, LockRequest};
 
-/// Others hold the status only for a few requests.
-const WAIT: Duration = Duration::from_secs(5);
-
-/// In characters. The rest of an error is only logged.
-const LONGEST_ERROR: usize = 500;
+/// The rest of an error is only logged.
+const MAX_ERROR_CHARS: usize = 500;
 
 /// More skipped runs than this aren't counted at once.
-const MOST_SKIPPED: usize = 10_000;
+const MAX_SKIPPED: usize = 10_000;
 
-/// Describes when a scheduled job last ran, and how that ended. Its texts come from the store: escape them before you show them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct JobStatus {
-    /// The schedule of the replica that has started last, such as `every 3600s` or `0 2 * * * in Europe/Berlin`.
-    pub schedule: String,
-    /// When the last run that has ended was due.
-    pub last_due: Option<SystemTime>,
-    /// When it ended.
-    pub last_end: Option<SystemTime>,
-    /// The beginning of its error, if it failed.
-    pub last_error: Option<String>,
-    /// When the last successful run ended.
-    pub last_success: Option<SystemTime>,
-}
-
-impl LockManager {
-    /// Tells when the [scheduled job](LockRequest::schedule) with this key last ran. Returns `None` if no process has scheduled it.
-    ///
-    /// The status is written after a run's outcome, so it misses a run whose process crashes in between. A crash while it is
-    /// being replaced erases it until the next run or start.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`status`](Self::status).
-    ///
-    /// # Cancel safety
-    ///
-    /// You can drop the future at any time.
-    pub async fn job_status(&self, key: impl Into<String>) -> Result<Option<JobStatus>, LockError> {
-        let Ok(key) = Key::new(format!("{}@status", key.into())) else { return Ok(None) };
-        let found = self.status(key.clone()).await?;
-        if found.result.is_none() && !found.is_held() {
-            return Ok(None);
-        }
-        let (options, _) = Options::new().of_job()?;
-        let status = read(LockRequest { options, ..self.lock(key) }).await?;
-        Ok(status.map(|status| {
-            let time = |path| from_unix_millis(number(&status, path)?.saturating_mul(1_000));
-            JobStatus {
-                schedule: text(&status, "/schedule").unwrap_or_default(),
-                last_due: time("/last/due"),
-                last_end: time("/last/ended"),
-                last_error: text(&status, "/last/error"),
-                last_success: time("/success/ended"),
-            }
-        }))
-    }
-}
+/// The status keeps no more schedules beside that of its writer.
+const MAX_SCHEDULES: usize = 15;
 
 impl Job {
-    /// Returns up to when no due time is made up for: the job had another schedule, or that run is done. Another schedule may have kept its
-    /// outcome for a shorter time.
+    /// Adds this replica's schedule to the status. Returns the time after which its due times run.
     pub(super) async fn register(&self) -> Result<u64, LockError> {
         let start = now();
         let mut has_failed = false;
@@ -89,105 +40,108 @@ impl Job {
             }
         };
         let since = number(&status, "/since").unwrap_or(start).min(start);
-        self.report_success(number(&status, "/success/due").unwrap_or(0).max(since), number(&status, "/success/ended"));
-        Ok(number(&status, "/done").unwrap_or(0).max(since).min(start))
+        let success = number(&status, "/success/due").unwrap_or(0).max(since).min(start);
+        self.report_success(success, number(&status, "/success/ended"));
+        // If the last run is in the future, the time for which it counts begins now.
+        self.run_counts(number(&status, "/last/due").unwrap_or(0));
+        Ok(self.missed_due_time(&status, start).map_or(start, |missed| missed - 1))
     }
 
     async fn register_once(&self, start: u64) -> Result<Value, LockError> {
-        let new = json!({ "schedule": self.schedule.to_string(), "since": start });
-        match save(self.lock("status"), new.clone()).await {
-            Ok(status) if self.has_schedule(&status) => return Ok(status),
-            Ok(_) | Err(LockError::UnreadableResult { .. }) => {}
-            Err(error) => return Err(error),
+        let status = self.records.status().await?.unwrap_or_default();
+        if text(&status, "/schedule") == Some(self.schedule.to_string()) && number(&status, "/era") == Some(era()) {
+            return Ok(status);
         }
-        self.change_status(|old| if self.has_schedule(&old) { old } else { merged(old, new) }).await
+        self.records.change_status(|old| self.with_own_schedule(schedules(&old), old, start)).await
+    }
+
+    /// Returns the latest due time up to `start`, if it is still to be run.
+    fn missed_due_time(&self, status: &Value, start: u64) -> Option<u64> {
+        let schedules = schedules(status);
+        let settled = number(status, "/done").unwrap_or(0).max(*schedules.values().min()?);
+        let first = self.schedule.next(settled.min(start)).filter(|first| *first <= start)?;
+        let latest = self.schedule.latest(first, start);
+        let was_due = |(schedule, since): (&String, &u64)| next_due(schedule, (latest - 1).max(*since)) == Some(latest);
+        schedules.iter().any(was_due).then_some(latest)
+    }
+
+    /// Makes this replica's schedule the current one of a status. Unless it is among `schedules`, it counts from `start`.
+    fn with_own_schedule(&self, mut schedules: BTreeMap<String, u64>, status: Value, start: u64) -> Value {
+        let own = self.schedule.to_string();
+        let since = schedules.remove(&own).unwrap_or(start).min(start);
+        let schedules = schedules.into_iter().take(MAX_SCHEDULES).chain([(own.clone(), since)]).collect::<Value>();
+        merged(status, json!({ "schedule": own, "since": since, "schedules": schedules, "era": era() }))
     }
 
     /// Notes an outcome that this replica has decided, and reports the due times before it that nobody has reached.
     pub(super) async fn record(&self, due: u64, attempt: u32, outcome: &Outcome) {
-        let mut reached = None;
+        let mut reached = due;
         let change = |old: Value| {
-            reached = number(&old, "/reached").max(number(&old, "/since")).filter(|_| self.has_schedule(&old));
-            let run = merged(encode(outcome), json!({ "due": due }));
-            let has_failed = matches!(outcome, Outcome::Failed { .. });
-            let news = [
-                ("reached", "/reached", json!(due), true),
-                ("done", "/done", json!(due), !has_failed || attempt == self.schedule.attempts),
-                ("last", "/last/due", run.clone(), !matches!(outcome, Outcome::Skipped)),
-                ("success", "/success/due", run, matches!(outcome, Outcome::Succeeded { .. })),
-            ];
-            // A late run sets nothing back. A due time far ahead comes from a wrong clock.
-            let has_later =
-                |path| number(&old, path).is_some_and(|later| later > due && later <= now() + SKEW.as_secs());
-            let news = news.into_iter().filter(|(_, path, _, applies)| *applies && !has_later(path));
-            let news = news.map(|(name, _, value, _)| (name, value)).collect();
-            // The store may have been emptied.
-            merged(merged(json!({ "schedule": self.schedule.to_string(), "since": due - 1 }), old), news)
+            let mut schedules = schedules(&old);
+            let reached_by_any = number(&old, "/reached").unwrap_or(0);
+            let own = self.schedule.to_string();
+            if let Some(since) = schedules.get(&own) {
+                reached = reached_by_any.max(*since);
+            }
+            schedules.retain(|schedule, since| {
+                *schedule == own || next_due(schedule, reached_by_any.max(*since)).is_some_and(|next| next >= due)
+            });
+            let news = self.news(&old, due, attempt, outcome);
+            merged(self.with_own_schedule(schedules, old, due - 1), news)
         };
-        match self.change_status(change).await {
-            Ok(_) => self.log.missed(due, self.skipped_between(reached.unwrap_or(due), due).await),
+        match self.records.change_status(change).await {
+            Ok(_) => self.log.missed(due, &self.schedule.date(due), self.skipped_between(reached, due).await),
             Err(error) => self.log.status_not_saved(&error),
         }
     }
 
+    /// Returns the members of the status that an outcome changes.
+    fn news(&self, old: &Value, due: u64, attempt: u32, outcome: &Outcome) -> Value {
+        let run = merged(encode(outcome), json!({ "due": due }));
+        let has_run = !matches!(outcome, Outcome::Skipped);
+        let has_failed = matches!(outcome, Outcome::Failed { .. });
+        let news = [
+            ("reached", "/reached", json!(due), true),
+            ("done", "/done", json!(due), !has_failed || attempt == self.schedule.attempts),
+            ("last", "/last/due", run.clone(), has_run),
+            ("success", "/success/due", run, has_run && !has_failed),
+        ];
+        // A late outcome sets nothing back. But a run has started only after a later one in the future had ceased to count.
+        let horizon = if has_run { now() } else { now() + SKEW.as_secs() };
+        let has_later = |path| number(old, path).is_some_and(|later| later > due && later <= horizon);
+        let news = news.into_iter().filter(|(_, path, _, applies)| *applies && !has_later(path));
+        news.map(|(name, _, value, _)| (name, value)).collect()
+    }
+
     /// The status lacks a run that still goes on, and one whose process has crashed after saving its outcome. Neither was skipped.
     async fn skipped_between(&self, reached: u64, due: u64) -> usize {
-        let locks = LockManager { engine: self.engine.clone() };
-        let mut missed = self.schedule.after(reached).take_while(|missed| *missed < due).take(MOST_SKIPPED);
+        let mut missed = self.schedule.after(reached).take_while(|missed| *missed < due).take(MAX_SKIPPED);
         while let Some(first) = missed.next() {
-            let found = locks.status(format!("{}@{first}", self.name)).await;
+            let found = self.records.locks.status(format!("{}@{first}", self.records.name)).await;
             if !found.is_ok_and(|found| found.result.is_some() || found.is_held()) {
                 return 1 + missed.count();
             }
         }
         0
     }
-
-    /// No store replaces a result, so this forgets the old one. The lock keeps others from finding the gap.
-    async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
-        let replace = async {
-            let new = change(match read(self.lock("status")).await {
-                Err(LockError::UnreadableResult { .. }) => Value::Null,
-                old => old?.unwrap_or_default(),
-            });
-            let key = Key::new(format!("{}@status", self.name))?;
-            let write = || self.engine.forget(&key).and_then(|_| save(self.lock("status"), new.clone()));
-            // The old status may be gone, so this goes on for as long as the lock is held.
-            loop {
-                match write().await {
-                    Err(error) if error.is_transient() => self.recover(error).await?,
-                    written => return written,
-                }
-            }
-        };
-        Box::pin(self.lock("status").wait(WAIT).run(replace)).await
-    }
-
-    fn has_schedule(&self, status: &Value) -> bool {
-        text(status, "/schedule") == Some(self.schedule.to_string())
-    }
 }
 
-/// Returns the saved status. If there is none, this saves `new`.
-async fn save(request: LockRequest, new: Value) -> Result<Value, LockError> {
-    request.wait(WAIT).reentrant(true).idempotent(Options::MAX_KEEP).name(NAME).run(async { Ok(new) }).await
+/// Returns the schedules of a status, each with its `since`. Processes of an older version write only the current one.
+fn schedules(status: &Value) -> BTreeMap<String, u64> {
+    let known = status.get("schedules").and_then(Value::as_object).into_iter().flatten();
+    let known = known.filter_map(|(schedule, since)| Some((schedule.clone(), since.as_u64()?)));
+    text(status, "/schedule").zip(number(status, "/since")).into_iter().chain(known).collect()
 }
 
-async fn read(request: LockRequest) -> Result<Option<Value>, LockError> {
-    let request = request.wait(WAIT).reentrant(true).idempotent(Options::MAX_KEEP).name(NAME);
-    // The function runs only if there is no result, and an error isn't saved.
-    request
-        .run(async { Err::<Value, _>(None) })
-        .await
-        .map(Some)
-        .or_else(|error: Option<LockError>| error.map_or(Ok(None), Err))
+fn next_due(schedule: &str, after: u64) -> Option<u64> {
+    Schedule::parse(schedule)?.next(after)
 }
 
 pub(super) fn encode(outcome: &Outcome) -> Value {
     match outcome {
         Outcome::Succeeded { ended } => json!({ "result": "succeeded", "ended": ended }),
         Outcome::Failed { ended, error } => {
-            json!({ "result": "failed", "ended": ended, "error": error.chars().take(LONGEST_ERROR).collect::<String>() })
+            json!({ "result": "failed", "ended": ended, "error": error.chars().take(MAX_ERROR_CHARS).collect::<String>() })
         }
         Outcome::Skipped => json!({ "result": "skipped" }),
     }
@@ -207,12 +161,4 @@ pub(super) fn decode(saved: &Value) -> Outcome {
 fn merged(old: Value, new: Value) -> Value {
     let members = |value| if let Value::Object(members) = value { members } else { serde_json::Map::new() };
     members(old).into_iter().chain(members(new)).collect()
-}
-
-fn number(object: &Value, path: &str) -> Option<u64> {
-    object.pointer(path)?.as_u64()
-}
-
-fn text(object: &Value, path: &str) -> Option<String> {
-    object.pointer(path)?.as_str().map(str::to_owned)
 }

@@ -82,7 +82,12 @@ impl Config {
     /// Fills what isn't set from the variables. One that isn't needed isn't checked.
     pub(super) fn or_env(mut self) -> Result<Config, LockError> {
         for (variable, name) in VARIABLES {
-            if let Some(value) = std::env::var_os(variable).and_then(cleaned) {
+            let given = std::env::var_os(variable);
+            let value = given.clone().and_then(cleaned);
+            if name == "prefix" && self.prefix.is_none() && value != given {
+                crate::events::prefix_cleaned();
+            }
+            if let Some(value) = value {
                 let wrong = |why| invalid(name, format!("invalid value in {variable}: {why}"));
                 self.fill(name, variable, &value).map_err(wrong)?;
             }

@@ -57,6 +57,15 @@ impl IdempotentRequest {
         IdempotentRequest { identity: self.identity.and_then(|identity| identity.named(name.into().into())), ..self }
     }
 
+    /// Checks the keys and options, and that the store supports them. It sends nothing, so a program can call it when it starts.
+    ///
+    /// # Errors
+    ///
+    /// The [`LockError::InvalidKey`] or [`LockError::InvalidOption`] that [`run`](Self::run) would return.
+    pub fn check(self) -> Result<(), LockError> {
+        self.request.prepare(self.identity?).map(drop)
+    }
+
     /// Returns the saved result of the key. If there is none, this runs `future` while the lock is held, and saves what it returns in an `Ok`.
     ///
     /// An `Err` isn't saved, so the next call runs its `future`. [`at_most_once`](Self::at_most_once) prevents that.

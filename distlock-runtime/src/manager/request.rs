@@ -90,6 +90,9 @@ impl LockRequest {
     /// It can be at most half of the [`ttl`](Self::ttl). Without one, the lock manager's is raised as far as needed. An idempotent call can't have
     /// it, nor can a call inside a function that holds the same key.
     ///
+    /// A [shutdown](crate::LockManager::shutdown) frees the lock at its deadline, however much of this time is left. So to run work once in a
+    /// period, use `idempotent` or `schedule`.
+    ///
     /// # Examples
     ///
     /// ```
@@ -231,9 +234,14 @@ impl LockRequest {
         run(of_prepared(self.prepare(Identity::default())), future, by_outcome())
     }
 
-    pub(super) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {
+    pub(crate) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {
         self.options = set(self.options);
         self
+    }
+
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn into_parts(self) -> (crate::LockManager, Vec<String>, Options) {
+        (crate::LockManager { engine: self.engine }, self.keys, self.options)
     }
 
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {

@@ -68,7 +68,6 @@ pub(crate) struct Terms {
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
     pub(crate) leads: bool,
-    pub(crate) is_of_job: bool,
     /// Never more than a third of the ttl, so that a lost answer leaves time for another try.
     pub(crate) command_timeout: Duration,
 }
@@ -94,7 +93,6 @@ impl Terms {
             at_most_once: false,
             settle: None,
             leads: false,
-            is_of_job: false,
             command_timeout: Duration::ZERO,
         }
     }

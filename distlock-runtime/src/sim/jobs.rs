@@ -1,5 +1,7 @@
 //! Replicas of a scheduled job. The world begins at a midnight of UTC.
 
+mod order;
+mod status;
 mod traps;
 
 use std::collections::BTreeMap;

@@ -78,6 +78,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).list(prefix, timeout)
     }
 
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        (**self).list_results(prefix, suffix, timeout)
+    }
+
     fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
         (**self).list_marks(prefix, timeout)
     }

@@ -43,9 +43,6 @@ pub struct Lock<'a> {
     /// Whether this process has just released the lock. Without a queue, it would always be the first to ask again.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
-    /// Whether a scheduled job asks. Its results are small and few.
-    #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
-    pub(crate) is_of_job: bool,
 }
 
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
@@ -83,7 +80,6 @@ impl<'a> Lock<'a> {
             is_of_holder: false,
             allows_any_order: false,
             was_ours: false,
-            is_of_job: false,
         }
     }
 }

@@ -1,8 +1,13 @@
-//! What a store knows of marks. A mark says that an at-most-once call has begun, and is the saved result of a side key.
+//! The keys of distlock's own records. Each ends with `%distlock.` and a word, and every built-in store can list them.
 
-/// The end of a mark's key. No key of the attribute ends like this, because it percent-encodes `%` in its arguments.
+/// The end of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 
 pub(crate) fn is_mark(key: &str) -> bool {
     key.ends_with(MARK_SUFFIX)
+}
+
+/// Whether [`Store::list_results`](super::Store::list_results) has to find this key.
+pub(crate) fn is_listed(key: &str) -> bool {
+    key.rsplit_once('%').is_some_and(|(_, end)| end.starts_with("distlock."))
 }

@@ -14,7 +14,7 @@ use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
-    StoreError, Unsupported, WaitEvent, each, is_mark, paged, pages,
+    StoreError, Unsupported, WaitEvent, each, paged, pages,
 };
 use crate::sync::Mutex;
 
@@ -173,10 +173,13 @@ impl Store for MemoryStore {
         })
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, _: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, _: Duration) -> Pages<'a, String> {
         pages((), move |()| async move {
             let state = self.state.lock();
-            Ok((state.records.keys().filter(|key| key.starts_with(prefix) && is_mark(key)).cloned().collect(), None))
+            Ok((
+                state.records.keys().filter(|key| key.starts_with(prefix) && key.ends_with(suffix)).cloned().collect(),
+                None,
+            ))
         })
     }
 

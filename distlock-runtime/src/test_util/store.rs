@@ -232,8 +232,8 @@ impl Store for TestStore {
         self.memory.list(prefix, timeout)
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.memory.list_marks(prefix, timeout)
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        self.memory.list_results(prefix, suffix, timeout)
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

@@ -9,7 +9,12 @@ use harness::process::{Child, emit};
 use super::*;
 use crate::context::connect_to;
 
-tests![three_replicas_run_each_due_time_once(Url), a_failed_run_is_recorded, min_hold_keeps_others_out];
+tests![
+    three_replicas_run_each_due_time_once(Url),
+    a_failed_run_is_recorded,
+    jobs_are_listed,
+    min_hold_keeps_others_out
+];
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -99,6 +104,24 @@ async fn a_failed_run_is_recorded(cx: &Context) {
     };
     let (ended, ()) = tokio::join!(job, until("a failed run", has_failed).then(|()| cx.locks.shutdown(LONG)));
     ended.unwrap();
+}
+
+async fn jobs_are_listed(cx: &Context) {
+    if !has_jobs(cx) {
+        return assert!(cx.locks.jobs("").await.is_err());
+    }
+    let yearly = Schedule::every(365 * 86_400 * SECOND);
+    let long = format!("report:{}", "ä".repeat(200));
+    let keys = ["other", "report:a/b", &long];
+    let jobs = join_all(keys.map(|key| cx.locks.lock(key).schedule(yearly.clone(), |_| async { Err("none") })));
+    let check = async {
+        until("all jobs", async || cx.other.jobs("").await.unwrap().len() == keys.len()).await;
+        let listed = cx.other.jobs("report:").await.unwrap();
+        assert_eq!(listed.iter().map(|job| &job.key).collect::<Vec<_>>(), keys[1..]);
+        assert_eq!(listed[0].next_due, yearly.next_due(std::time::SystemTime::now()));
+        cx.locks.shutdown(LONG).await;
+    };
+    tokio::join!(jobs, check);
 }
 
 async fn min_hold_keeps_others_out(cx: &Context) {

@@ -35,9 +35,9 @@ macro_rules! forward_store {
     (@list $inner:ident) => {
         fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> { self.$inner.list(prefix, timeout) }
     };
-    (@list_marks $inner:ident) => {
-        fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-            self.$inner.list_marks(prefix, timeout)
+    (@list_results $inner:ident) => {
+        fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+            self.$inner.list_results(prefix, suffix, timeout)
         }
     };
     (@revoke $inner:ident) => {

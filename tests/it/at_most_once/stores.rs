@@ -60,7 +60,7 @@ async fn without_status_settle_counts_from_the_first_look() {
     }
     sleep(SECOND).await;
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
-    assert!(locks.doubts("").await.unwrap_err().to_string().contains("`Store::list_marks`"));
+    assert!(locks.doubts("").await.unwrap_err().to_string().contains("`Store::list_results`"));
 }
 
 #[tokio::test(start_paused = true)]

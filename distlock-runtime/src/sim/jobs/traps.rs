@@ -2,23 +2,23 @@
 
 use super::*;
 
-fn script(script: impl AsyncFn(World)) {
+pub(super) fn script(script: impl AsyncFn(World)) {
     for seed in 0..5 {
         run(seed, || script(World::new()));
     }
 }
 
-fn hourly() -> Schedule {
+pub(super) fn hourly() -> Schedule {
     Schedule::every(HOUR)
 }
 
 impl World {
-    async fn join(&self, name: usize, schedule: Schedule, time: Duration) -> Replica {
+    pub(super) async fn join(&self, name: usize, schedule: Schedule, time: Duration) -> Replica {
         self.start(name, 0, (schedule, time), || Ok(())).await
     }
 
     /// The due times that have run by some minute, in minutes.
-    async fn dues_at(&self, minute: u32) -> Vec<u64> {
+    pub(super) async fn dues_at(&self, minute: u32) -> Vec<u64> {
         until(minute * MINUTE).await;
         self.runs().iter().map(|run| run.due.as_secs() / 60).collect()
     }
@@ -75,7 +75,8 @@ fn a_changed_schedule_starts_nothing_early() {
         new.shut_down(MINUTE).await;
         until(185 * MINUTE).await;
         world.join(2, hourly(), SECOND).await;
-        assert_eq!(world.dues_at(245).await, [60, 120, 150, 240]);
+        // Minute 180 was due under both schedules, and no replica was up.
+        assert_eq!(world.dues_at(245).await, [60, 120, 150, 180, 240]);
     });
 }
 
@@ -183,5 +184,28 @@ fn a_shutdown_records_the_run_that_it_waits_for() {
         let status = new.process.spawn(async move { new.locks.job_status("job").await }).await;
         assert_eq!(status.unwrap().unwrap().unwrap().last_due, Some(UNIX_EPOCH + BEGINNING + HOUR));
         assert_eq!(world.dues_at(70).await, [60]);
+    });
+}
+
+#[test]
+fn a_replica_that_has_failed_lets_another_try() {
+    script(async |world| {
+        let job = || (hourly().attempts(3), Duration::ZERO);
+        world.start(0, 1, job(), || Err("no mount".to_owned())).await;
+        world.start(1, 0, job(), || Ok(())).await;
+        until(70 * MINUTE).await;
+        assert_eq!(world.runs().iter().map(|run| run.replica).collect::<Vec<_>>(), [0, 1]);
+    });
+}
+
+#[test]
+fn max_hold_frees_the_locks_of_a_blocked_run() {
+    script(async |world| {
+        let blocked = world.join(0, hourly(), MINUTE).await;
+        until(HOUR + 10 * SECOND).await;
+        blocked.process.block(100 * HOUR);
+        world.join(1, hourly(), SECOND).await;
+        // The due time's lock ends twice `max_hold` after the next due time.
+        assert_eq!(world.dues_at(185).await, [60, 60, 120, 180]);
     });
 }

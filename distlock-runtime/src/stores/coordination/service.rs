@@ -78,15 +78,13 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Reply<(Vec<Listed>, Option<String>)>> + Send;
 
-    /// Lists some keys that have a result, and returns the cursor of the next ones. All marks with the prefix are among them.
+    /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys with the prefix are among them.
     fn results(
         &self,
-        _prefix: &str,
-        _cursor: &str,
-        _timeout: Duration,
-    ) -> impl Future<Output = Reply<(Vec<String>, Option<String>)>> + Send {
-        ready(Ok((Vec::new(), None)))
-    }
+        prefix: &str,
+        cursor: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Reply<(Vec<String>, Option<String>)>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 

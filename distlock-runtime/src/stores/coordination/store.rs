@@ -15,7 +15,7 @@ use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
-    Store, StoreError, Unsupported, is_mark, pages,
+    Store, StoreError, Unsupported, pages,
 };
 
 /// How often the background looks for lost and expired nodes of its own.
@@ -166,10 +166,10 @@ impl<S: Service> Store for CoordinatedStore<S> {
         self.pages(prefix, timeout)
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
             let (mut keys, next) = self.service.results(prefix, &cursor, timeout).await?;
-            keys.retain(|key| key.starts_with(prefix) && is_mark(key));
+            keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
             Ok((keys, next))
         })
     }

@@ -52,10 +52,9 @@ pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<
     json!({ "metadata": metadata, "spec": spec(entry, transitions) })
 }
 
-/// A patch that frees a Lease as client-go does.
+/// A patch that frees a Lease as client-go does. The key stays, so that a list can name a saved result.
 pub(super) fn freed(version: &str) -> Value {
-    let metadata =
-        json!({ "resourceVersion": version, "annotations": { "distlock/key": null, "distlock/entry": null } });
+    let metadata = json!({ "resourceVersion": version, "annotations": { "distlock/entry": null } });
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
 }
 

@@ -97,18 +97,17 @@ impl Service for Kubernetes {
     const HAS_QUEUE: bool = false;
     const MAX_IN_FLIGHT: usize = 32;
     const HAS_COUNTER: bool = true;
+    /// All annotations of a Lease may have 256 KiB together.
+    const LONGEST_RESULT: usize = 64 << 10;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let (option, lacks) = match lock.mode {
-            LockMode::Exclusive if lock.idempotent && !lock.is_of_job => ("idempotent", "saves no result"),
+        let option = match lock.mode {
             LockMode::Exclusive => return Ok(()),
-            LockMode::Read => ("mode", "has one holder"),
-            LockMode::Permits(_) => ("permits", "has one holder"),
+            LockMode::Read => "mode",
+            LockMode::Permits(_) => "permits",
         };
-        Err(Unsupported {
-            option,
-            reason: format!("a Kubernetes Lease {lacks}; use Redis, PostgreSQL, etcd or ZooKeeper"),
-        })
+        let reason = "a Kubernetes Lease has one holder; use Redis, PostgreSQL, etcd or ZooKeeper".to_owned();
+        Err(Unsupported { option, reason })
     }
 
     async fn connect(&self) -> Reply<()> {
@@ -180,9 +179,7 @@ impl Service for Kubernetes {
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        // Only a job has results, and its keys say so.
-        let found = if lock.key.contains('@') { self.get(lock).await? } else { None };
-        let found = found.filter(|found| lease::result(&found.object, found.date).is_some());
+        let found = self.get(lock).await?.filter(|found| lease::result(&found.object, found.date).is_some());
         Ok(found.map(|found| SavedResult { expires: lease::expires(&found.object), remaining: None }))
     }
 
@@ -213,6 +210,13 @@ impl Service for Kubernetes {
             Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
+    }
+
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+        let (leases, next) = self.page("", cursor, time).await?;
+        let saved = leases.iter().filter(|found| lease::result(&found.object, found.date).is_some());
+        let keys = saved.filter_map(|found| lease::key(&found.object)?.strip_prefix(&self.0.cluster.prefix));
+        Ok((keys.map(str::to_owned).collect(), next))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {

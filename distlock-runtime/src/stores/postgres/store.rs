@@ -24,8 +24,8 @@ use super::queries::{Queries, Query, Values};
 use super::target::Target;
 use super::{cleaning, owner};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, MARK_SUFFIX, OnWaitEvent, Pages,
-    Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged, pages,
+    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
+    Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged, pages,
 };
 use crate::stores::notes::Notes;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -335,9 +335,9 @@ impl Store for PostgresStore {
         paged(String::new(), move |cursor| self.page(prefix, cursor, timeout))
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
         pages(String::new(), move |cursor| async move {
-            let rows = self.query(&self.queries.marks, &[&cursor, &prefix, &MARK_SUFFIX], timeout).await?;
+            let rows = self.query(&self.queries.marks, &[&cursor, &prefix, &suffix], timeout).await?;
             let row = Answered(rows.first());
             Ok((row.get("keys")?.unwrap_or_default(), row.get("cursor")?))
         })

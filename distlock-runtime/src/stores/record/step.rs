@@ -14,7 +14,7 @@ use super::backend::{Backend, Change, Found, Reply, damaged};
 use super::format;
 use super::rules::{Now, Record};
 use crate::clock::Time;
-use crate::store::{Lock, StoreError, is_mark};
+use crate::store::{Lock, StoreError, is_listed};
 use crate::stores::wait::waiters::Waiters;
 use crate::sync::Mutex;
 
@@ -143,8 +143,8 @@ enum Attempt<'a, T> {
 fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
     let lease_end = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
-    // A mark counts as held, so that every backend can list it.
-    let held_until = if is_mark(lock.key) { expires } else { lease_end };
+    // A backend lists only held keys, so a result that has to be listed counts as held.
+    let held_until = if is_listed(lock.key) { expires } else { lease_end };
     Change {
         record: (expires > now.unix_micros).then(|| format::write(after)),
         held_until,

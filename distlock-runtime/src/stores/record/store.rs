@@ -15,7 +15,7 @@ use super::rules::{self, Now, Record};
 use super::step::{SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock, Pages, Released, Renewed,
-    Shard, Store, StoreError, Unsupported, is_mark, paged, pages,
+    Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
 };
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
@@ -211,7 +211,7 @@ impl<B: Backend> Store for RecordStore<B> {
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
         paged(None, move |from| async move {
             let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
-            keys.retain(|key| key.starts_with(prefix) && !is_mark(key));
+            keys.retain(|key| key.starts_with(prefix) && !is_listed(key));
             let mut page = Vec::new();
             for keys in keys.chunks(IN_BACKGROUND) {
                 let status = |key| self.status(Lock { timeout, ..Lock::new(key, "", Duration::ZERO) });
@@ -227,10 +227,10 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
         pages(None, move |from| async move {
             let (mut keys, next) = self.keys(Search::Held, from, timeout).await?;
-            keys.retain(|key| key.starts_with(prefix) && is_mark(key));
+            keys.retain(|key| key.starts_with(prefix) && key.ends_with(suffix));
             Ok((keys, next.map(Some)))
         })
     }

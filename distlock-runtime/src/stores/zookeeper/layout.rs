@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use crate::LockError;
 use crate::error::invalid;
-use crate::store::is_mark;
+use crate::store::is_listed;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 
@@ -53,8 +53,8 @@ impl Layout {
     /// The folder and the path of a result.
     pub(super) fn result(&self, key: &str) -> (String, String) {
         let folder = self.folder(Sha256::digest(key).first().copied().unwrap_or_default());
-        // A list has to tell a mark's key from its name. No session owns a result, so that name may be long.
-        let path = format!("{folder}/{}", if is_mark(key) { escaped(key) } else { name(key) });
+        // A list has to tell the key from the name. No session owns a result, so that name may be long.
+        let path = format!("{folder}/{}", if is_listed(key) { escaped(key) } else { name(key) });
         (folder, path)
     }
 

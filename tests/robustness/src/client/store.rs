@@ -127,13 +127,14 @@ impl ClientStore {
 
 /// Returns the result of a call that a request saves. A mark and a job's status are saved in the same way, but change.
 fn result_of<'a>(lock: &Lock<'a>) -> Option<Save<'a>> {
-    lock.save.filter(|_| !lock.key.ends_with(MARK) && !lock.key.ends_with("@status"))
+    lock.save
+        .filter(|_| ![MARK, "@status", "@started", "@copy", "%distlock.job"].iter().any(|end| lock.key.ends_with(end)))
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the real store does")]
 impl Store for ClientStore {
     harness::forward_store!(store: check, connect, shard, ping, may_overtake, longest_result, schema, migrate);
-    harness::forward_store!(store: fencing_token, forget, status, list, list_marks, revoke, diagnose, run_in_background);
+    harness::forward_store!(store: fencing_token, forget, status, list, list_results, revoke, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {

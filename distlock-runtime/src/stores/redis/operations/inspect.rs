@@ -5,7 +5,7 @@ use std::time::Duration;
 use redis::from_redis_value_ref;
 
 use crate::key::{decode_hash_tag, encode_hash_tag};
-use crate::store::{Holder, Lock, LockMode, LockStatus, MARK_SUFFIX, SavedResult, StoreError, Waiter};
+use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
 use crate::stores::redis::protocol::value::{holder, owner};
@@ -21,7 +21,8 @@ type Callers = Vec<(String, Vec<u8>, i64)>;
 #[derive(Clone, Copy)]
 pub(crate) struct Pattern<'a> {
     pub(crate) prefix: &'a str,
-    pub(crate) is_of_marks: bool,
+    /// The end of the keys of results. Without it, the scan finds locks.
+    pub(crate) suffix: Option<&'a str>,
 }
 
 impl Connection {
@@ -44,17 +45,17 @@ impl Connection {
         Ok(status)
     }
 
-    /// Returns the keys of some locks or marks, and the cursor of the next ones, which is 0 after the last.
+    /// Returns the keys of some locks or results, and the cursor of the next ones, which is 0 after the last.
     pub(crate) async fn scan(
         &self,
-        Pattern { prefix, is_of_marks }: Pattern<'_>,
+        Pattern { prefix, suffix }: Pattern<'_>,
         cursor: u64,
         timeout: Duration,
     ) -> Result<(u64, Vec<String>), StoreError> {
         let names = format!("{}{{", self.endpoint.prefix);
-        let (suffix, end) = if is_of_marks { (MARK_SUFFIX, "}:result") } else { ("", "}") };
+        let (suffix, end) = suffix.map_or(("", "}"), |suffix| (suffix, "}:result"));
         let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));
-        let pattern = format!("{start}*{}{end}", encode_hash_tag(suffix));
+        let pattern = format!("{start}*{}{end}", literal(&encode_hash_tag(suffix)));
         let scan = Command::new("SCAN").number(cursor).arg("MATCH").arg(&pattern).arg("COUNT").number(COUNT);
         let answer = self.request(&scan, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) = from_redis_value_ref(&answer).map_err(|_| self.unexpected(&answer))?;

@@ -1,4 +1,4 @@
-//! Lists the locks or marks of one server after the other.
+//! Lists the locks or results of one server after the other.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -35,16 +35,16 @@ where
     F: Future<Output = Result<LockStatus, StoreError>> + Send + 'a,
 {
     paged(Cursor { servers, scan: 0, spare, seen: HashSet::new() }, move |mut cursor| async move {
-        let keys = cursor.next_keys(Pattern { prefix, is_of_marks: false }, timeout).await?;
+        let keys = cursor.next_keys(Pattern { prefix, suffix: None }, timeout).await?;
         let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
         let locks = found.filter(|found| std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign)));
         Ok((locks.try_collect().await?, (!cursor.servers.is_empty()).then_some(cursor)))
     })
 }
 
-pub(super) fn list_marks(servers: Vec<Arc<Pool>>, prefix: &str, timeout: Duration) -> Pages<'_, String> {
+pub(super) fn list_keys(servers: Vec<Arc<Pool>>, pattern: Pattern<'_>, timeout: Duration) -> Pages<'_, String> {
     pages(Cursor { servers, scan: 0, spare: 0, seen: HashSet::new() }, move |mut cursor| async move {
-        let keys = cursor.next_keys(Pattern { prefix, is_of_marks: true }, timeout).await?;
+        let keys = cursor.next_keys(pattern, timeout).await?;
         Ok((keys, (!cursor.servers.is_empty()).then_some(cursor)))
     })
 }

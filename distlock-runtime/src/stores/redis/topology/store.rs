@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all, join3};
 use futures_util::{FutureExt, TryFutureExt};
 
-use super::list::{about, list, list_marks};
+use super::list::{about, list, list_keys};
 use super::part::{Part, slot};
 use super::server::Servers;
 use crate::FencingToken;
@@ -19,6 +19,7 @@ use crate::store::{
 };
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
+use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::protocol::errors::is_cross_slot;
 use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
@@ -255,8 +256,11 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(pages.try_flatten_stream())
     }
 
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        let pages = self.servers.pools().map_ok(move |pools| list_marks(pools, prefix, timeout));
+    fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
+        let pages = self
+            .servers
+            .pools()
+            .map_ok(move |pools| list_keys(pools, Pattern { prefix, suffix: Some(suffix) }, timeout));
         Box::pin(pages.try_flatten_stream())
     }
 

@@ -1,0 +1,57 @@
+//! Keeps a due time from running after a later one.
+//!
+//! Each run saves its due time before it starts, under the job's lock. A run that finds a later one there is skipped.
+//!
+//! That later due time may be in the future of this replica's clock. Then either another replica's clock is ahead, or a clock was ahead and
+//! has been corrected. In the first case the other replica goes on running the job, so the saved time changes within a period. If it doesn't,
+//! this replica's clock counts, because the job would otherwise sleep until that time.
+
+use std::time::Duration;
+
+use super::records::{STARTED, number};
+use super::{Job, now};
+use crate::LockError;
+use crate::clock::Time;
+
+/// How late the other replica's next run may start.
+const MARGIN: Duration = Duration::from_secs(5);
+
+/// A run whose due time was in the future when this replica learned of it.
+#[derive(Default)]
+pub(super) struct FutureRun {
+    due: u64,
+    /// Until when it keeps earlier due times from running.
+    counts_until: Option<Time>,
+}
+
+impl Job {
+    /// Saves that the run for `due` starts. Returns `false` if a later one has started. The caller holds the job's lock.
+    pub(super) async fn start_run(&self, due: u64) -> Result<bool, LockError> {
+        let started = self.records.read(STARTED).await?.and_then(|started| started.as_u64());
+        // Processes of an older version write only the status.
+        let ended = self.records.status().await?.and_then(|status| number(&status, "/last/due"));
+        if started.max(ended).is_some_and(|latest| latest > due && self.run_counts(latest)) {
+            return Ok(false);
+        }
+        self.records.replace(STARTED, due.into()).await?;
+        Ok(true)
+    }
+
+    /// Whether the run for `due` keeps earlier due times from running.
+    pub(super) fn run_counts(&self, due: u64) -> bool {
+        if due <= now() {
+            return true;
+        }
+        let mut run = self.future_run.lock();
+        if run.due != due {
+            let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
+            *run = FutureRun { due, counts_until: Some(Time::now().saturating_add(period + MARGIN)) };
+        }
+        run.counts_until.is_some_and(|until| Time::now() < until)
+    }
+
+    /// Notes that this replica has reached `due` by a clock that has since been set back.
+    pub(super) fn forget_future_run(&self, due: u64) {
+        *self.future_run.lock() = FutureRun { due, counts_until: None };
+    }
+}

@@ -1,0 +1,118 @@
+//! Reads and replaces the records of a job. Each is the saved result of an idempotent call. `docs/reference/formats.md` has their format.
+//!
+//! A result is replaced in two requests: one forgets it, and one saves the new one. So the status has a copy meanwhile, and after a crash
+//! in between.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::{NAME, now};
+use crate::options::Options;
+use crate::{LockError, LockManager, LockRequest, Release};
+
+const STATUS: &str = "@status";
+const COPY: &str = "@copy";
+pub(super) const STARTED: &str = "@started";
+pub(super) const LISTED: &str = "%distlock.job";
+
+/// Others hold a record only for a few requests.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// The length of an [`era`]. It is well below the 365 days for which a record is kept.
+const ERA_SECS: u64 = 100 * 24 * 60 * 60;
+
+pub(super) struct Records {
+    pub(super) locks: LockManager,
+    /// The job's key.
+    pub(super) name: String,
+    pub(super) options: Options,
+}
+
+impl Records {
+    /// Asks for the lock on the job's key with this suffix.
+    pub(super) fn lock(&self, suffix: impl Display) -> LockRequest {
+        self.locks.lock(format!("{}{suffix}", self.name)).with(|_| self.options).fencing_token(false)
+    }
+
+    /// Looks without a lock, so it needs no right to write.
+    pub(super) async fn has_status(&self) -> Result<bool, LockError> {
+        for suffix in [STATUS, COPY] {
+            match self.locks.status(format!("{}{suffix}", self.name)).await {
+                Ok(found) if found.result.is_some() || found.is_held() => return Ok(true),
+                Ok(_) | Err(LockError::InvalidKey { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    pub(super) async fn status(&self) -> Result<Option<Value>, LockError> {
+        match self.read(STATUS).await? {
+            None => self.read(COPY).await,
+            status => Ok(status),
+        }
+    }
+
+    /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other writers out, and readers wait for it.
+    pub(super) async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
+        let replace = async {
+            self.replace(LISTED, era().into()).await?;
+            let saved = self.read(STATUS).await?;
+            let has_status = saved.is_some();
+            let old = if has_status { saved } else { self.read(COPY).await? };
+            let new = change(old.unwrap_or_default());
+            // Without a status, the copy may be all that a crash has left.
+            if has_status {
+                self.replace(COPY, new.clone()).await?;
+            }
+            self.replace(STATUS, new.clone()).await?;
+            self.forget(COPY).await?;
+            Ok(new)
+        };
+        Box::pin(self.lock(STATUS).wait(WAIT).run(replace)).await
+    }
+
+    /// Returns `None` if there is no record, or none that can be read.
+    pub(super) async fn read(&self, suffix: &str) -> Result<Option<Value>, LockError> {
+        // The function runs only if there is no result, and its error isn't saved.
+        match self.call(suffix, Err(None)).await {
+            Ok(saved) => Ok(Some(saved)),
+            Err(None | Some(LockError::UnreadableResult { .. })) => Ok(None),
+            Err(Some(error)) => Err(error),
+        }
+    }
+
+    pub(super) async fn replace(&self, suffix: &str, new: Value) -> Result<(), LockError> {
+        match self.call(suffix, Ok(new.clone())).await {
+            Ok(saved) if saved == new => return Ok(()),
+            Ok(_) | Err(LockError::UnreadableResult { .. }) => self.forget(suffix).await?,
+            Err(error) => return Err(error),
+        }
+        self.call(suffix, Ok(new)).await.map(drop)
+    }
+
+    async fn forget(&self, suffix: &str) -> Result<(), LockError> {
+        self.locks.forget(format!("{}{suffix}", self.name)).await.map(drop)
+    }
+
+    /// Returns the saved record. If there is none, this returns `otherwise`, and saves an `Ok`.
+    async fn call<E: From<LockError>>(&self, suffix: &str, otherwise: Result<Value, E>) -> Result<Value, E> {
+        let request = self.lock(suffix).wait(WAIT).reentrant(true).release(Release::Confirmed);
+        Box::pin(request.idempotent(Options::MAX_KEEP).name(NAME).run(async { otherwise })).await
+    }
+}
+
+/// The number of the present period of 100 days. A job saves its records again in each, so that they never expire while it is scheduled.
+pub(super) fn era() -> u64 {
+    now() / ERA_SECS
+}
+
+pub(super) fn number(object: &Value, path: &str) -> Option<u64> {
+    object.pointer(path)?.as_u64()
+}
+
+pub(super) fn text(object: &Value, path: &str) -> Option<String> {
+    object.pointer(path)?.as_str().map(str::to_owned)
+}

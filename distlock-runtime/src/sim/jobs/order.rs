@@ -1,0 +1,65 @@
+//! Due times run in their order, and a corrected clock silences no job.
+
+use super::traps::script;
+use super::*;
+
+fn each_minute() -> (Schedule, Duration) {
+    (Schedule::every(MINUTE), SECOND)
+}
+
+#[test]
+fn an_interrupted_run_is_skipped_after_a_later_one() {
+    script(async |world| {
+        let slow = world.join(0, Schedule::every(MINUTE), 5 * MINUTE).await;
+        until(70 * SECOND).await;
+        world.start(1, 0, each_minute(), || Ok(())).await;
+        until(190 * SECOND).await;
+        // This replica is the first in the queue of the job's lock.
+        world.start(2, 0, each_minute(), || Ok(())).await;
+        until(200 * SECOND).await;
+        slow.shut_down(SECOND).await;
+        until(250 * SECOND).await;
+        assert_eq!(world.dues_at(4).await, [1, 3, 4]);
+    });
+}
+
+#[test]
+fn a_slow_clock_runs_nothing_before_the_first_run() {
+    script(async |world| {
+        until(10 * MINUTE + 30 * SECOND).await;
+        world.start(0, 0, each_minute(), || Ok(())).await;
+        until(11 * MINUTE + 10 * SECOND).await;
+        world.start(1, -270, each_minute(), || Ok(())).await;
+        until(17 * MINUTE + 10 * SECOND).await;
+        assert_eq!(world.dues_at(17).await, [11, 12, 13, 14, 15, 16, 17]);
+    });
+}
+
+#[test]
+fn a_job_goes_on_after_its_clock_was_set_back() {
+    for (ahead, corrected, expected) in [(8 * 3_600, 1, &[2, 3][..]), (30 * 60, 110, &[31, 3])] {
+        script(async |world| {
+            until(10 * SECOND).await;
+            let replica = world.start(0, ahead, each_minute(), || Ok(())).await;
+            sleep(corrected * SECOND).await;
+            set_clock(&replica.process, 0);
+            until(190 * SECOND).await;
+            let mut dues = world.dues_at(3).await;
+            // The replica notices the step when it wakes, which is close to a due time.
+            dues.retain(|due| expected.contains(due));
+            assert_eq!(dues, expected);
+        });
+    }
+}
+
+#[test]
+fn a_run_in_the_future_delays_a_restarted_job_by_one_period() {
+    script(async |world| {
+        let ahead = world.start(0, 30 * 60, each_minute(), || Ok(())).await;
+        until(150 * SECOND).await;
+        ahead.shut_down(MINUTE).await;
+        world.start(1, 0, each_minute(), || Ok(())).await;
+        until(310 * SECOND).await;
+        assert_eq!(world.dues_at(5).await, [31, 32, 4, 5]);
+    });
+}
