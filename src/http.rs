@@ -23,6 +23,7 @@
 mod service;
 mod request;
 mod saved;
+mod relay;
 mod problem;
 
 use std::fmt;
@@ -30,14 +31,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::RETRY_AFTER;
-use http::{request::Parts, response};
+use http::{Method, request::Parts, response};
 use sha2::{Digest, Sha256};
 use tower_layer::Layer;
 
 pub use self::saved::SavedResponse;
 use self::service::Config;
 pub use self::service::{Idempotency, ResponseFuture};
-use crate::{LockManager, OnLost};
+use crate::{LockError, LockManager, OnLost};
 
 /// Runs each `POST` or `PATCH` with an `Idempotency-Key` once over all processes. Further requests with that key get the first response.
 ///
@@ -62,6 +63,7 @@ impl IdempotencyLayer {
             locks,
             name: name.into(),
             scope: Arc::new(scope),
+            methods: vec![Method::POST, Method::PATCH],
             is_required: false,
             keep: Duration::from_secs(24 * 60 * 60),
             wait: None,
@@ -76,7 +78,12 @@ impl IdempotencyLayer {
         })
     }
 
-    /// Sets whether a `POST` or `PATCH` without the header gets 400. By default it passes, unprotected.
+    /// Sets the methods that are protected. Requests with any other pass. Default: `POST` and `PATCH`.
+    pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
+        Self(Config { methods: methods.into_iter().collect(), ..self.0 })
+    }
+
+    /// Sets whether a request with a protected method and without the header gets 400. By default it passes, unprotected.
     pub fn required(self, required: bool) -> Self {
         Self(Config { is_required: required, ..self.0 })
     }
@@ -121,9 +128,9 @@ impl IdempotencyLayer {
         Self(Config { max_request: bytes, ..self.0 })
     }
 
-    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store.
+    /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store but Kubernetes.
     ///
-    /// A larger body, or one of unknown length, is passed on. The layer then saves only that the work is done, and a retry gets 500.
+    /// A larger body, or a stream of server-sent events, is passed on. The layer then saves only that the handler has answered, and a retry gets 500.
     /// [`SavedResponse::of`] always has the default.
     pub fn max_response(self, bytes: usize) -> Self {
         Self(Config { max_response: bytes, ..self.0 })
@@ -140,6 +147,16 @@ impl IdempotencyLayer {
     /// the query, the `Content-Type` and the body. A request with a used key and another fingerprint gets 422.
     pub fn fingerprint<T: AsRef<[u8]>>(self, of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static) -> Self {
         Self(Config { fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()), ..self.0 })
+    }
+
+    /// Returns the layer if its options are in range, and its store saves results. Call it last, so that a mistake stops your program when
+    /// it starts. Otherwise the mistake is logged when the layer is added to a service, and each protected request gets 500.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::InvalidOption`], or [`LockError::InvalidKey`] if the name is too long.
+    pub fn check(self) -> Result<Self, LockError> {
+        self.0.check().map(|()| self)
     }
 }
 
@@ -160,6 +177,9 @@ impl<S> Layer<S> for IdempotencyLayer {
     type Service = Idempotency<S>;
 
     fn layer(&self, inner: S) -> Idempotency<S> {
+        if let Err(error) = self.0.check() {
+            problem::report_mistake(&error);
+        }
         Idempotency::new(inner, self.0.clone())
     }
 }

@@ -33,7 +33,7 @@ impl Problem {
             LockError::UnreadableResult { .. } => Problem::ResponseNotSaved,
             _ if error.http_status() == StatusCode::SERVICE_UNAVAILABLE => Problem::Unavailable,
             _ => {
-                tracing::error!(target: "distlock", %error, "`IdempotencyLayer` runs no request until this is fixed");
+                report_mistake(error);
                 Problem::Misconfigured
             }
         }
@@ -64,9 +64,13 @@ impl Problem {
             Problem::KeyReused => (422, "key-reused", "This Idempotency-Key was used for a different request."),
             Problem::OutcomeUnknown => (500, "outcome-unknown", "The request was interrupted, and may have been processed."),
             Problem::InDoubt => (500, "in-doubt", "An earlier request with this Idempotency-Key may have been processed. It is not repeated."),
-            Problem::ResponseNotSaved => (500, "response-not-saved", "The request was processed, but its response is not available."),
+            Problem::ResponseNotSaved => (500, "response-not-saved", "The request may have been processed, but its response is not available. It is not repeated."),
             Problem::Misconfigured => (500, "misconfigured", "The request was not processed, because the server is misconfigured."),
             Problem::Unavailable => (503, "unavailable", "The request was not processed. Try again with the same Idempotency-Key."),
         }
     }
+}
+
+pub(super) fn report_mistake(error: &LockError) {
+    tracing::error!(target: "distlock", %error, "`IdempotencyLayer` runs no request until this is fixed");
 }

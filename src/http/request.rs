@@ -8,6 +8,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use sfv::{Item, Parser};
 use sha2::{Digest, Sha256};
 
 use super::problem::Problem;
@@ -30,25 +31,13 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Vec<u8>, Problem> {
 /// Stripe's clients send the key bare, and those of the IETF draft as a string of RFC 8941.
 fn parse(value: &[u8]) -> Option<Vec<u8>> {
     let key = match value.trim_ascii() {
-        [b'"', quoted @ ..] => unquote(quoted)?,
+        // The draft defines no parameters, so they are ignored.
+        item @ [b'"', ..] => Parser::new(item).parse::<Item>().ok()?.bare_item.as_string()?.as_str().into(),
         // A proxy joins two headers with a comma and a space.
         bare if bare.iter().all(u8::is_ascii_graphic) => bare.to_vec(),
         _ => return None,
     };
     Some(key).filter(|key| key.len() <= LONGEST_KEY && !key.trim_ascii().is_empty())
-}
-
-/// Reads what follows the opening quote.
-fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
-    let (mut bytes, mut key) = (quoted.iter().copied(), Vec::new());
-    loop {
-        match bytes.next()? {
-            b'"' => return bytes.next().is_none().then_some(key),
-            b'\\' => key.push(bytes.next().filter(|escaped| matches!(escaped, b'"' | b'\\'))?),
-            byte @ b' '..=b'~' => key.push(byte),
-            _ => return None,
-        }
-    }
 }
 
 /// The hash keeps a scope of any length, and a secret in it, out of the store and the log. A key has no line break, so the last one
@@ -112,6 +101,16 @@ mod tests {
             let expected = Some(&key).filter(|key| key.len() <= 255);
             assert_eq!(parse(&quoted(&key)).as_ref(), expected);
             assert!(key.starts_with(b"\"") || parse(&key).as_ref() == expected);
+        }
+    }
+
+    #[test]
+    fn parameters_are_no_part_of_a_quoted_key() {
+        for value in [r#""a";v=1"#, r#""a"; x;y="b, c""#] {
+            assert_eq!(parse(value.as_bytes()), Some(b"a".to_vec()), "{value}");
+        }
+        for value in [r#""a";v=1, "b""#, r#""a";"#, r#""a" v"#] {
+            assert_eq!(parse(value.as_bytes()), None, "{value}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::CONNECTION;
+use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
 use http_body_util::{BodyExt, Limited};
@@ -45,40 +45,58 @@ pub struct SavedResponse {
     status: u16,
     /// Each character of a value stands for one byte.
     headers: Vec<(String, String)>,
-    /// In base64. `None` if only the work is known to be done.
+    /// In base64. `None` if only the handler is known to have answered.
     body: Option<String>,
 }
 
 impl SavedResponse {
-    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it saves only that the work is done.
+    /// Copies a response, without its cookies. Of a body above 256 KiB or of unknown length, it saves only that the work is done. A body
+    /// that it copies loses its trailers.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the response may have lost its body.
     pub async fn of<B: Body<Error: Into<BoxError>> + From<Bytes>>(response: &mut Response<B>) -> SavedResponse {
-        SavedResponse::up_to(MAX_RESPONSE, response).await
+        SavedResponse::up_to(MAX_RESPONSE, response).await.0
     }
 
-    pub(super) async fn up_to<B>(limit: usize, response: &mut Response<B>) -> SavedResponse
+    /// Reads a body of known length, and puts a copy in its place. Also returns its trailers.
+    pub(super) async fn up_to<B>(limit: usize, response: &mut Response<B>) -> (SavedResponse, Option<HeaderMap>)
     where
         B: Body<Error: Into<BoxError>> + From<Bytes>,
     {
-        let done =
-            SavedResponse { format: FORMAT, status: response.status().as_u16(), headers: Vec::new(), body: None };
-        if response.body().size_hint().exact().is_none_or(|length| length > limit as u64) {
-            let status = done.status;
-            tracing::warn!(target: "distlock", status, limit, "a response is too large or of unknown length, so a retry gets 500");
-            return done;
+        let head = SavedResponse::head_of(response);
+        if length(response).is_none_or(|length| length > limit as u64) {
+            return (head.without_body(limit), None);
         }
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());
         let Ok(collected) = Limited::new(body, limit).collect().await else {
             *response = Problem::ResponseNotSaved.response();
-            return done;
+            return (head.without_body(limit), None);
         };
+        let trailers = collected.trailers().cloned();
         let body = collected.to_bytes();
-        let saved = SavedResponse { headers: headers(response.headers()), body: Some(STANDARD.encode(&body)), ..done };
-        *response.body_mut() = body.into();
-        saved
+        *response.body_mut() = body.clone().into();
+        (head.with_body(&body), trailers)
+    }
+
+    pub(super) fn head_of<B>(response: &Response<B>) -> SavedResponse {
+        SavedResponse {
+            format: FORMAT,
+            status: response.status().as_u16(),
+            headers: headers(response.headers()),
+            body: None,
+        }
+    }
+
+    pub(super) fn with_body(self, body: &[u8]) -> SavedResponse {
+        SavedResponse { body: Some(STANDARD.encode(body)), ..self }
+    }
+
+    pub(super) fn without_body(self, limit: usize) -> SavedResponse {
+        let text = "a response is too large, has failed, or is a stream that can't be saved, so a retry gets 500";
+        tracing::warn!(target: "distlock", status = self.status, limit, "{text}");
+        SavedResponse { headers: Vec::new(), ..self }
     }
 
     /// Returns `None` if the body wasn't saved, or this version can't read the response.
@@ -94,6 +112,13 @@ impl SavedResponse {
         response.headers_mut().try_insert(REPLAYED, HeaderValue::from_static("true")).ok()?;
         Some(response)
     }
+}
+
+/// The length of a response's body, if the body, the header or the status tells it.
+pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
+    let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+    let is_empty = matches!(response.status().as_u16(), 204 | 205 | 304);
+    response.body().size_hint().exact().or_else(declared).or(is_empty.then_some(0))
 }
 
 fn headers(headers: &HeaderMap) -> Vec<(String, String)> {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tower_service::Service;
 
 use super::problem::Problem;
+use super::relay::Relay;
 use super::request::{self, BoxError, IDEMPOTENCY_KEY};
 use super::saved::SavedResponse;
 use crate::{IdempotentRequest, Lease, LockError, LockManager, LockRequest, OnDrop, OnLost};
@@ -31,6 +32,7 @@ pub(super) struct Config {
     pub(super) locks: LockManager,
     pub(super) name: String,
     pub(super) scope: Arc<Scope>,
+    pub(super) methods: Vec<Method>,
     pub(super) is_required: bool,
     pub(super) keep: Duration,
     pub(super) wait: Option<Duration>,
@@ -72,7 +74,7 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let is_protected = matches!(*request.method(), Method::POST | Method::PATCH)
+        let is_protected = self.config.methods.contains(request.method())
             && (self.config.is_required || request.headers().contains_key(IDEMPOTENCY_KEY));
         if !is_protected {
             return ResponseFuture { way: Way::Passed { future: self.inner.call(request) } };
@@ -108,6 +110,8 @@ where
     let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
     let call = config.call(request::lock_key(&config.name, &scope, &key)).fingerprint(&fingerprint);
     let at_most_once = config.at_most_once;
+    let relay = Relay::default();
+    let recorder = relay.clone();
     let handle = async move {
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
@@ -116,22 +120,30 @@ where
         let (head, body) = returned.map_err(|error| NotSaved::Returned(Err(error)))?.into_parts();
         let is_saved = (config.save_if)(&head);
         let is_definite = at_most_once && !is_saved && (config.definite)(&head);
-        let mut response = Response::from_parts(head, body);
+        let response = Response::from_parts(head, body);
         if !is_saved {
             return Err(if is_definite { NotSaved::Definite(response) } else { NotSaved::Returned(Ok(response)) });
         }
-        Ok(Done { saved: SavedResponse::up_to(config.max_response, &mut response).await, first: Some(response) })
+        let (saved, first) = recorder.record(response, config.max_response).await;
+        Ok(Done { saved, first })
     };
-    let Done { saved, first } = if at_most_once {
-        let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
-        call.on_drop(OnDrop::Finish).run(handle).await?
-    } else {
-        call.on_drop(OnDrop::Finish).run(handle).await?
+    let call = async move {
+        let Done { saved, first } = if at_most_once {
+            let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
+            call.on_drop(OnDrop::Finish).run(handle).await?
+        } else {
+            call.on_drop(OnDrop::Finish).run(handle).await?
+        };
+        Ok::<_, NotSaved<R, S::Error>>(first.or_else(|| saved.replay()))
     };
-    Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
+    Ok(relay.respond(call).await?.ok_or(Problem::ResponseNotSaved)?)
 }
 
 impl Config {
+    pub(super) fn check(&self) -> Result<(), LockError> {
+        self.call(request::lock_key(&self.name, "", b"")).check()
+    }
+
     fn call(&self, key: String) -> IdempotentRequest {
         let request = self.locks.lock(key).on_lost(self.on_lost);
         // With a `retry` of its own, the call doesn't get the lock manager's `wait`.

@@ -6,6 +6,7 @@ mod retries;
 pub(crate) mod service;
 #[cfg(feature = "postgres")]
 pub(crate) mod sqlx;
+mod streams;
 mod table;
 
 use harness::process::Child;

@@ -156,7 +156,9 @@ async fn only_final_responses_are_saved(pair: &Pair) {
 }
 
 async fn work_is_done_once_without_its_response(pair: &Pair) {
-    for (key, query) in [("large", format!("size={}", LIMIT + 1)), ("stream", "stream=true".to_owned())] {
+    for (key, query) in
+        [("large", format!("size={}", LIMIT + 1)), ("stream", format!("stream=true&size={}", LIMIT + 1))]
+    {
         let line = format!("POST /pay?{query}");
         let first = pair.0.send(&line, key, key).await;
         assert!(first.status == 201 && first.body.contains(key), "{first:?}");

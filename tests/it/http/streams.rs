@@ -1,0 +1,141 @@
+//! Responses whose bodies are streams, and the layer's options.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response};
+use distlock::LockManager;
+use distlock::http::IdempotencyLayer;
+use futures_util::stream;
+use harness::eventually::eventually;
+use http_body_util::BodyExt;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tower::{Layer, ServiceExt, service_fn};
+use tracing::Level;
+
+use crate::events;
+use crate::fixture::LONG;
+
+const LIMIT: usize = 10;
+
+fn layer() -> IdempotencyLayer {
+    IdempotencyLayer::new(LockManager::in_memory(), "api", |_| Some("42".to_owned())).max_response(LIMIT).wait(LONG)
+}
+
+/// The handler returns `response`. Without one, it must not run.
+async fn send(layer: &IdempotencyLayer, method: Method, response: Option<Response<Body>>) -> Response<Body> {
+    let response = Arc::new(Mutex::new(response));
+    let handler = move |_| ready(Ok::<_, Infallible>(response.lock().unwrap().take().expect("the handler ran again")));
+    let request = Request::builder().method(method).header("idempotency-key", "k").body(Body::empty()).unwrap();
+    layer.layer(service_fn(handler)).oneshot(request).await.unwrap()
+}
+
+async fn first(layer: &IdempotencyLayer, response: Response<Body>) -> Response<Body> {
+    send(layer, Method::POST, Some(response)).await
+}
+
+async fn retry(layer: &IdempotencyLayer) -> (u16, String) {
+    read(send(layer, Method::POST, None).await).await
+}
+
+async fn read(response: Response<Body>) -> (u16, String) {
+    let (head, body) = response.into_parts();
+    (head.status.as_u16(), String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap())
+}
+
+/// A body of unknown length. It ends when the sender is dropped.
+fn channel() -> (UnboundedSender<&'static str>, Body) {
+    let (chunks, mut received) = unbounded_channel();
+    let stream = stream::poll_fn(move |cx| received.poll_recv(cx).map(|chunk| chunk.map(Ok::<_, Infallible>)));
+    (chunks, Body::from_stream(stream))
+}
+
+fn streamed(chunks: &[&'static str]) -> Body {
+    let (sender, body) = channel();
+    for chunk in chunks {
+        sender.send(chunk).unwrap();
+    }
+    body
+}
+
+#[tokio::test]
+async fn a_stream_within_the_limit_is_replayed() {
+    for (head, chunks) in [
+        (Response::builder().header("content-length", 7), &["rec", "eipt"][..]),
+        (Response::builder().status(204), &[]),
+        (Response::builder().header("content-encoding", "gzip"), &["01234", "56789"]),
+    ] {
+        let layer = layer();
+        let first = read(first(&layer, head.body(streamed(chunks)).unwrap()).await).await;
+        assert_eq!(first.1, chunks.concat());
+        assert_eq!(retry(&layer).await, first);
+    }
+}
+
+#[tokio::test]
+async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
+    let (layer, (chunks, body)) = (layer(), channel());
+    let mut body = first(&layer, Response::new(body)).await.into_body();
+    chunks.send("rec").unwrap();
+    assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "rec");
+    drop(body);
+    chunks.send("eipt").expect("the body goes on");
+    drop(chunks);
+    assert_eq!(retry(&layer).await, (200, "receipt".to_owned()));
+}
+
+#[tokio::test]
+async fn a_stream_that_is_not_saved_is_not_called_processed() {
+    let (layer_of_long, layer_of_events) = (layer(), layer());
+    let long = first(&layer_of_long, Response::new(streamed(&["01234", "567890", "rest"]))).await;
+    assert_eq!(read(long).await.1, "01234567890rest");
+    let (_chunks, body) = channel();
+    drop(
+        first(&layer_of_events, Response::builder().header("content-type", "text/event-stream").body(body).unwrap())
+            .await,
+    );
+    for layer in [layer_of_long, layer_of_events] {
+        let (status, problem) = retry(&layer).await;
+        assert!(status == 500 && problem.contains("may have been processed"), "{problem}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_whose_lock_ends_fails() {
+    let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
+    let response = first(&layer, Response::new(body)).await;
+    assert!(to_bytes(response.into_body(), LIMIT).await.is_err());
+    eventually("the body's end", async || chunks.is_closed()).await;
+}
+
+#[tokio::test]
+async fn the_first_response_keeps_its_trailers() {
+    let trailers = HeaderMap::from_iter([("checksum".parse().unwrap(), HeaderValue::from_static("7"))]);
+    for body in [Body::from("receipt"), streamed(&["receipt"])] {
+        let (layer, body) = (layer(), Body::new(body.with_trailers(ready(Some(Ok(trailers.clone()))))));
+        let collected = first(&layer, Response::new(body)).await.into_body().collect().await.unwrap();
+        assert_eq!(collected.trailers(), Some(&trailers));
+        assert_eq!(collected.to_bytes(), Bytes::from("receipt"));
+        assert_eq!(retry(&layer).await.1, "receipt");
+    }
+}
+
+#[tokio::test]
+async fn only_the_chosen_methods_are_protected() {
+    let layer = layer().methods([Method::PUT]);
+    for (method, handled, expected) in [(Method::PUT, "a", "a"), (Method::PUT, "b", "a"), (Method::POST, "c", "c")] {
+        assert_eq!(read(send(&layer, method, Some(Response::new(handled.into()))).await).await.1, expected);
+    }
+}
+
+#[test]
+fn a_bad_option_is_found_without_a_request() {
+    events::listen();
+    let wrong = || layer().wait(Duration::from_secs(777_777));
+    assert!(wrong().check().unwrap_err().to_string().contains("`wait`") && layer().check().is_ok());
+    wrong().layer(());
+    assert_eq!(events::seen_with(Level::ERROR, "777777").len(), 1);
+}
