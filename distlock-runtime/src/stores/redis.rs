@@ -18,7 +18,7 @@ use self::topology::redlock::Redlock;
 use self::topology::server::Server;
 use self::topology::store::RedisStore;
 use self::transport::checks::Checks;
-use self::transport::client::{client, is_tls};
+use self::transport::client::{configure, is_tls};
 use self::transport::connector::{Setup, Target};
 use self::transport::sentinel::Service;
 use self::transport::stream::Dialer;
@@ -43,9 +43,9 @@ pub(super) fn open_redlock(urls: &[String], config: &StoreConfig) -> Result<Arc<
 
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.certificates.none_for("a client of the `redis` crate has its own certificates")?;
-    let client = client(own.get_connection_info().clone(), &Certificates::default())?;
+    let info = configure(own.get_connection_info().clone(), &Certificates::default())?;
     let dialer = Dialer { tls: None, timeout: config.connect_timeout() };
-    Ok(over_one(Target::Server(Arc::new(client)), Setup { dialer, ..setup(config)?.0 }))
+    Ok(over_one(Target::Server(Arc::new(info)), Setup { dialer, ..setup(config)?.0 }))
 }
 
 fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -59,17 +59,17 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
         config.certificates.none_for("the URL asks for no TLS; begin it with `rediss`")?;
     }
     let (setup, certificates) = setup(config)?;
-    let client = |info| client(info, &certificates);
+    let configure = |info| configure(info, &certificates);
     Ok(match servers {
-        Servers::One(info) => over_one(Target::Server(Arc::new(client(info)?)), setup),
+        Servers::One(info) => over_one(Target::Server(Arc::new(configure(info)?)), setup),
         Servers::Service { name, sentinels, primary } => {
-            let sentinels = sentinels.into_iter().map(client).collect::<Result<_, _>>()?;
-            let primary = client(primary)?.get_connection_info().clone();
+            let sentinels = sentinels.into_iter().map(configure).collect::<Result<_, _>>()?;
+            let primary = configure(primary)?;
             over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.dialer.clone()))), setup)
         }
         Servers::Cluster { seeds, like } => {
             let identity = setup.identity.clone();
-            let like = client(like)?.get_connection_info().clone();
+            let like = configure(like)?;
             let setup = Setup { in_cluster: true, ..setup };
             Arc::new(RedisStore::new(Cluster::new(Access { seeds, like, setup }), identity))
         }
@@ -79,7 +79,7 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
         Servers::Redlock(servers) => {
             // A request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
             let setup = Setup { has_batches: false, ..setup };
-            let server = |info| Ok(Server::new(Target::Server(Arc::new(client(info)?)), &setup));
+            let server = |info| Ok(Server::new(Target::Server(Arc::new(configure(info)?)), &setup));
             let servers = servers.into_iter().map(server).collect::<Result<_, LockError>>()?;
             Arc::new(Redlock::new(servers, setup.identity))
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, RedisResult, Value};
+use redis::{ConnectionAddr, ConnectionInfo, Value};
 
 /// The address of a server, as other servers write it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -19,8 +19,8 @@ impl Address {
         Some(Address { host: host.to_owned(), port: port.parse().ok()? })
     }
 
-    /// A client for this address, with the settings in `like`. The address in `like` doesn't matter.
-    pub(crate) fn client(&self, like: &ConnectionInfo) -> RedisResult<Client> {
+    /// This address with the settings in `like`. The address in `like` doesn't matter.
+    pub(crate) fn with_settings(&self, like: &ConnectionInfo) -> ConnectionInfo {
         let Address { host, port } = self.clone();
         let at = match like.addr().clone() {
             ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
@@ -28,7 +28,7 @@ impl Address {
             }
             _ => ConnectionAddr::Tcp(host, port),
         };
-        Client::open(like.clone().set_addr(at))
+        like.clone().set_addr(at)
     }
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{Client, ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
+use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
 
 use super::scripts::Source;
 use crate::store::StoreError;
@@ -198,7 +198,7 @@ fn is_about_certificates(error: &RedisError) -> bool {
 
 /// Adds a likely reason to the error if the server closed a connection at once. The server says why, but the `redis` crate may see the end of
 /// the connection first.
-pub(crate) fn with_hint_at_start(error: RedisError, client: &Client) -> RedisError {
+pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) -> RedisError {
     let ended = |error: &io::Error| {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
@@ -206,7 +206,7 @@ pub(crate) fn with_hint_at_start(error: RedisError, client: &Client) -> RedisErr
     if !io_error(&error).is_some_and(ended) {
         return error;
     }
-    let hint = if matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. }) {
+    let hint = if matches!(address, ConnectionAddr::TcpTls { .. }) {
         "as it does where the server misses or does not trust our certificate, see `client_certificate`"
     } else {
         "as it does where the server has as many clients as its `maxclients` allows, or wants TLS"

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use redis::aio::PubSub;
-use redis::{Client, ConnectionAddr, RedisError};
+use redis::{Client, ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::checks::Checks;
-use super::client::with_login;
+use super::client::{is_tls, with_login};
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::sentinel::{Primary, Service};
@@ -28,7 +28,7 @@ use crate::stores::{Credentials, CredentialsProvider};
 /// What to connect to.
 #[derive(Clone)]
 pub(crate) enum Target {
-    Server(Arc<Client>),
+    Server(Arc<ConnectionInfo>),
     /// The primary of a service. Sentinels are asked for it before each connection.
     Service(Arc<Service>),
 }
@@ -64,7 +64,7 @@ pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
 impl Connector {
     pub(crate) fn new(target: Target, setup: &Setup) -> Connector {
         let address = match &target {
-            Target::Server(client) => describe(client.get_connection_info().addr()),
+            Target::Server(info) => describe(info),
             Target::Service(service) => service.describe(),
         };
         let endpoint = Arc::new(Endpoint {
@@ -89,17 +89,19 @@ impl Connector {
 
     /// Judges whether the connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
-        let clients = match &self.target {
-            Target::Server(client) => std::slice::from_ref(&**client),
+        let servers = match &self.target {
+            Target::Server(info) => std::slice::from_ref(&**info),
             Target::Service(service) => &service.sentinels,
         };
-        let addresses = || clients.iter().map(|client| client.get_connection_info().addr());
-        let is_tls = addresses().all(|address| matches!(address, ConnectionAddr::TcpTls { .. }));
-        let hosts = addresses().filter_map(|address| match address {
+        let hosts = servers.iter().filter_map(|info| match info.addr() {
             ConnectionAddr::Tcp(host, _) => Some(host.as_str()),
             _ => None,
         });
-        Finding::of_transport(is_tls, hosts, "turn TLS on at the server, and write `rediss` in the URL")
+        Finding::of_transport(
+            servers.iter().all(is_tls),
+            hosts,
+            "turn TLS on at the server, and write `rediss` in the URL",
+        )
     }
 
     /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
@@ -151,16 +153,9 @@ impl Connector {
     /// It has a connection of its own. A server may close the connection of a subscriber that reads too slowly, and renewals must not be
     /// lost with that.
     pub(crate) async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
-        let (client, endpoint) = match self.client().await {
-            Ok(found) => found,
+        let (mut subscription, endpoint) = match self.subscription().await {
+            Ok(opened) => opened,
             Err(error) => return error,
-        };
-        let opened = connect(&client, &self.setup.dialer, |stream| subscribe(stream, &client, &endpoint));
-        let opened = handshake(self.connect_timeout(), opened);
-        let mut subscription = match opened.await {
-            Some(Ok(subscription)) => subscription,
-            Some(Err(error)) => return explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done(),
-            None => return not_connected_within(self.connect_timeout(), &endpoint.address),
         };
         wakeups.subscribed();
         let mut messages = pin!(subscription.on_message().take_until(moved(&endpoint)));
@@ -170,21 +165,23 @@ impl Connector {
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
-    /// A client of the server, for a subscription.
-    async fn client(&self) -> Result<(Client, Arc<Endpoint>), StoreError> {
-        let login = self.setup.credentials.fetch(self.connect_timeout()).await?;
-        let (client, endpoint) = match &self.target {
-            Target::Server(client) => (Client::clone(client), self.endpoint.clone()),
+    async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>), StoreError> {
+        let time = self.connect_timeout();
+        let login = self.setup.credentials.fetch(time).await?;
+        let (info, endpoint) = match &self.target {
+            Target::Server(info) => (ConnectionInfo::clone(info), self.endpoint.clone()),
             Target::Service(service) => {
-                let primary = service.find(self.connect_timeout(), login.as_ref()).await?.primary;
-                (primary.client().map_err(|error| self.failed(error))?, self.endpoint_of(primary))
+                let primary = service.find(time, login.as_ref()).await?.primary;
+                (primary.info(), self.endpoint_of(primary))
             }
         };
-        Ok((with_login(&client, login.as_ref()).map_err(|error| self.failed(error))?, endpoint))
-    }
-
-    fn failed(&self, error: RedisError) -> StoreError {
-        explain_connect(error, &self.endpoint.address)
+        let info = with_login(&info, login.as_ref());
+        let opened = connect(&info, &self.setup.dialer, |stream| subscribe(stream, &info, &endpoint));
+        match handshake(time, opened).await {
+            Some(Ok(subscription)) => Ok((subscription, endpoint)),
+            Some(Err(error)) => Err(explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done()),
+            None => Err(not_connected_within(time, &endpoint.address)),
+        }
     }
 
     fn timed_out(&self) -> StoreError {
@@ -202,10 +199,10 @@ impl Connector {
 
     async fn open(&self, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
-            Target::Server(client) => {
-                let link = handshake(self.connect_timeout(), open(client, &self.setup.dialer, login)).await;
+            Target::Server(info) => {
+                let link = handshake(self.connect_timeout(), open(info, &self.setup.dialer, login)).await;
                 let link = link.ok_or_else(|| self.timed_out())?;
-                (link.map_err(|error| self.failed(error))?, self.endpoint.clone())
+                (link.map_err(|error| explain_connect(error, &self.endpoint.address))?, self.endpoint.clone())
             }
             Target::Service(service) => {
                 let found = service.find(self.connect_timeout(), login).await?;
@@ -216,26 +213,23 @@ impl Connector {
     }
 }
 
-async fn subscribe(stream: Stream, client: &Client, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
-    let settings = client.get_connection_info().redis_settings();
+async fn subscribe(stream: Stream, info: &ConnectionInfo, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
+    let settings = info.redis_settings();
     let mut subscription = match stream {
         Stream::Tcp(stream) => PubSub::new(settings, stream).await?,
         #[cfg(unix)]
         Stream::Unix(stream) => PubSub::new(settings, stream).await?,
         #[cfg(feature = "tls")]
         Stream::Tls(stream) => PubSub::new(settings, stream).await?,
-        Stream::OfTheCrate => client.get_async_pubsub().await?,
+        Stream::OfTheCrate => Client::open(info.clone())?.get_async_pubsub().await?,
     };
     subscription.subscribe(endpoint.channel()).await?;
     Ok(subscription)
 }
 
 /// Adds whether TLS is used, because a server that doesn't speak it just doesn't answer.
-fn describe(address: &ConnectionAddr) -> String {
-    match address {
-        ConnectionAddr::TcpTls { .. } => format!("{address} (TLS)"),
-        _ => address.to_string(),
-    }
+fn describe(info: &ConnectionInfo) -> String {
+    format!("{}{}", info.addr(), if is_tls(info) { " (TLS)" } else { "" })
 }
 
 /// Returns when sentinels name another server as the primary.

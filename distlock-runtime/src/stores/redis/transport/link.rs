@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Client, PushInfo, PushKind, RedisError, Value};
+use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
 
 use super::client::with_login;
 use super::login::log_in;
@@ -32,14 +32,18 @@ enum Transport {
 }
 
 /// Opens a connection. The caller sets the time limit.
-pub(crate) async fn open(client: &Client, dialer: &Dialer, login: Option<&Credentials>) -> Result<Link, RedisError> {
-    let client = &with_login(client, login)?;
-    connect(client, dialer, |stream| over(stream, client)).await
+pub(crate) async fn open(
+    info: &ConnectionInfo,
+    dialer: &Dialer,
+    login: Option<&Credentials>,
+) -> Result<Link, RedisError> {
+    let info = &with_login(info, login);
+    connect(info, dialer, |stream| over(stream, info)).await
 }
 
 /// Logs in.
-pub(super) async fn over(stream: Stream, client: &Client) -> Result<Link, RedisError> {
-    let settings = client.get_connection_info().redis_settings();
+pub(super) async fn over(stream: Stream, info: &ConnectionInfo) -> Result<Link, RedisError> {
+    let settings = info.redis_settings();
     let broken = Arc::new(AtomicBool::new(false));
     let transport = match stream {
         Stream::Tcp(stream) => {
@@ -61,7 +65,7 @@ pub(super) async fn over(stream: Stream, client: &Client) -> Result<Link, RedisE
             if settings.protocol().supports_resp3() {
                 config = config.set_push_sender(end_watcher(&broken));
             }
-            Transport::Tls(client.get_multiplexed_async_connection_with_config(&config).await?)
+            Transport::Tls(Client::open(info.clone())?.get_multiplexed_async_connection_with_config(&config).await?)
         }
     };
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redis::{Client, ConnectionInfo};
+use redis::ConnectionInfo;
 use tokio::sync::watch as latest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -30,7 +30,7 @@ const GRACE: Duration = Duration::from_millis(100);
 /// A service: several servers, one of which is the primary, and the sentinels that know which one.
 pub(crate) struct Service {
     name: String,
-    pub(super) sentinels: Vec<Client>,
+    pub(super) sentinels: Vec<ConnectionInfo>,
     /// The addresses of the sentinels, for messages.
     names: Vec<String>,
     /// The settings of connections to the primary.
@@ -70,8 +70,13 @@ enum Answer {
 
 impl Service {
     /// The address in `primary` doesn't matter.
-    pub(crate) fn new(name: String, sentinels: Vec<Client>, primary: ConnectionInfo, dialer: Dialer) -> Service {
-        let names = sentinels.iter().map(|sentinel| sentinel.get_connection_info().addr().to_string()).collect();
+    pub(crate) fn new(
+        name: String,
+        sentinels: Vec<ConnectionInfo>,
+        primary: ConnectionInfo,
+        dialer: Dialer,
+    ) -> Service {
+        let names = sentinels.iter().map(|sentinel| sentinel.addr().to_string()).collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
         Service { name, sentinels, names, primary, dialer, known, asked }
     }
@@ -138,8 +143,8 @@ impl Service {
     /// Connects to a server, and checks that it calls itself a primary.
     async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, StoreError> {
         let text = address.to_string();
-        let link = async { open(&address.client(&self.primary)?, &self.dialer, login).await };
-        let link = link.await.map_err(|error| explain_connect(error, &text))?;
+        let link = open(&address.with_settings(&self.primary), &self.dialer, login).await;
+        let link = link.map_err(|error| explain_connect(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)
     }
@@ -172,7 +177,7 @@ impl Primary {
         format!("{}, which sentinels name as the primary of `{}`,", self.address, self.service.name)
     }
 
-    pub(crate) fn client(&self) -> Result<Client, redis::RedisError> {
-        self.address.client(&self.service.primary)
+    pub(crate) fn info(&self) -> ConnectionInfo {
+        self.address.with_settings(&self.service.primary)
     }
 }

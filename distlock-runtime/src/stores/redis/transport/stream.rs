@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::io::tcp::socket2::SockRef;
-use redis::{Client, ConnectionAddr, RedisError};
+use redis::{ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::net::TcpStream;
 
 use crate::stores::net::dial::dial;
@@ -30,11 +30,11 @@ pub(crate) struct Dialer {
 
 /// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
-    client: &Client,
+    info: &ConnectionInfo,
     dialer: &Dialer,
     greet: impl Fn(Stream) -> F,
 ) -> Result<T, RedisError> {
-    let info = client.get_connection_info();
+    let with_hint = |error| with_hint_at_start(error, info.addr());
     let greet = &greet;
     let (host, port, tls) = match (info.addr(), dialer.tls.as_deref()) {
         (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
@@ -42,9 +42,9 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         #[cfg(unix)]
         (ConnectionAddr::Unix(path), _) => {
             let stream = Stream::Unix(tokio::net::UnixStream::connect(path).await?);
-            return greet(stream).await.map_err(|error| with_hint_at_start(error, client));
+            return greet(stream).await.map_err(with_hint);
         }
-        _ => return greet(Stream::OfTheCrate).await.map_err(|error| with_hint_at_start(error, client)),
+        _ => return greet(Stream::OfTheCrate).await.map_err(with_hint),
     };
     let greet_address = |tcp: TcpStream| async move {
         if let Some(keepalive) = info.tcp_settings().keepalive() {
@@ -57,7 +57,7 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     dial((host.as_str(), port), dialer.timeout, RedisError::from, greet_address).await.map_err(|errors| {
         // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
         let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
-        with_hint_at_start(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()), client)
+        with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
     })
 }
 

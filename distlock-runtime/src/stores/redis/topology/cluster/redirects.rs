@@ -105,14 +105,12 @@ impl<'a> Redirects<'a> {
         self.followed += 1;
         self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
-            Redirect::Moved(address) => match self.known(address).await {
-                Ok(address) => self.topology.move_slot(self.slot, &address),
-                Err(error) => Err(error),
-            },
-            Redirect::Ask(address) => match self.known(address).await {
-                Ok(address) => self.topology.node(&address).map(|node| Arc::new(node.asking())),
-                Err(error) => Err(error),
-            },
+            Redirect::Moved(address) => {
+                self.known(address).await.map(|address| self.topology.move_slot(self.slot, &address))
+            }
+            Redirect::Ask(address) => {
+                self.known(address).await.map(|address| Arc::new(self.topology.node(&address).asking()))
+            }
             Redirect::TryAgain => self.after(Duration::from_millis(fastrand::u64(5..20))).await,
             Redirect::Down => {
                 self.topology.hurry();

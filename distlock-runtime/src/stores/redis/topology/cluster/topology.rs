@@ -14,7 +14,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::view::{Map, View, ids_of};
 use crate::clock::Time;
-use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::topology::server::Server;
 use crate::stores::redis::transport::connector::{Setup, Target};
@@ -109,19 +108,15 @@ impl Topology {
     }
 
     /// The node at an address that another node names.
-    pub(super) fn node(&self, address: &Address) -> Result<Arc<Server>, StoreError> {
-        if let Some(node) = self.state.read().nodes.get(address) {
-            return Ok(node.server.clone());
-        }
+    pub(super) fn node(&self, address: &Address) -> Arc<Server> {
         self.state.write().node(address, &self.access)
     }
 
     /// Notes that another node has a slot now.
-    pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Result<Arc<Server>, StoreError> {
+    pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Arc<Server> {
         let mut state = self.state.write();
-        let node = state.node(address, &self.access)?;
         state.map.move_slot(slot, address);
-        Ok(node)
+        state.node(address, &self.access)
     }
 
     /// Has the nodes asked soon. Something has failed, perhaps because another node has taken over.
@@ -139,8 +134,7 @@ impl Topology {
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.iter().cloned()).collect();
         for address in views.iter().flat_map(|view| view.claims.iter().map(|claim| &claim.address)) {
-            // If the address can't be used, the caller that needs the node gets the error.
-            let _ = state.node(address, &self.access);
+            state.node(address, &self.access);
         }
         for address in views.iter().flat_map(|view| &view.nodes) {
             if let Some(node) = state.nodes.get_mut(address) {
@@ -175,15 +169,11 @@ pub(super) async fn next_of<T: 'static>(tries: &mut JoinSet<T>, until: Option<In
 }
 
 impl State {
-    fn node(&mut self, address: &Address, access: &Access) -> Result<Arc<Server>, StoreError> {
-        if let Some(node) = self.nodes.get(address) {
-            return Ok(node.server.clone());
-        }
-        let client = address.client(&access.like).map_err(|error| {
-            StoreError::permanent(format!("{address}, which is a node of the cluster, can't be used: {error}"))
-        })?;
-        let server = Arc::new(Server::new(Target::Server(Arc::new(client)), &access.setup));
-        self.nodes.insert(address.clone(), Node { server: server.clone(), known: Time::now() });
-        Ok(server)
+    fn node(&mut self, address: &Address, access: &Access) -> Arc<Server> {
+        let node = self.nodes.entry(address.clone()).or_insert_with(|| {
+            let target = Target::Server(Arc::new(address.with_settings(&access.like)));
+            Node { server: Arc::new(Server::new(target, &access.setup)), known: Time::now() }
+        });
+        node.server.clone()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redis::{Client, ErrorKind, RedisError, Value};
+use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 
 use super::election::Vote;
 use crate::store::StoreError;
@@ -13,7 +13,7 @@ use crate::stores::redis::transport::link::{Link, over};
 use crate::stores::redis::transport::stream::{Dialer, connect};
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(sentinel: &Client, dialer: &Dialer, service: &str) -> Result<(Vote, Link), RedisError> {
+pub(super) async fn ask(sentinel: &ConnectionInfo, dialer: &Dialer, service: &str) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
         let link = over(stream, sentinel).await?;
         Ok((question(&link, service).await?, link))
@@ -31,8 +31,8 @@ pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, Red
     Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
 }
 
-pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &Client) -> StoreError {
-    let address = format!("the sentinel {}", sentinel.get_connection_info().addr());
+pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
+    let address = format!("the sentinel {}", sentinel.addr());
     if error.code() == Some("NOAUTH") {
         let text = format!("{address} wants a password, as in `?sentinel_user=..&sentinel_password=..` (NOAUTH)");
         return StoreError::permanent(text);

@@ -124,8 +124,8 @@ impl Topology {
         let mut is_new = false;
         if !answers.has_claims() {
             // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
-            let seeds = self.access.seeds.iter().map(|seed| Ok((seed.clone(), self.node(seed)?)));
-            answers = self.ask(seeds.collect::<Result<Vec<_>, StoreError>>()?, within).await;
+            let seeds = self.access.seeds.iter().map(|seed| (seed.clone(), self.node(seed)));
+            answers = self.ask(seeds.collect(), within).await;
             let of_known = of_one_cluster(answers.views.clone(), &ids);
             is_new = of_known.is_empty();
             answers.views = if is_new { of_one_cluster(answers.views, &BTreeSet::new()) } else { of_known };
