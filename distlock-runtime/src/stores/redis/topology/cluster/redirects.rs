@@ -117,7 +117,7 @@ impl<'a> Redirects<'a> {
                 self.after(Duration::from_millis(fastrand::u64(50..100))).await
             }
         };
-        let Ok(next) = next else { return false };
+        let Some(next) = next else { return false };
         self.node = next;
         if self.followed > MOST_HASTY {
             tokio::time::sleep(Duration::from_millis(fastrand::u64(5..20)).min(self.left())).await;
@@ -126,14 +126,16 @@ impl<'a> Redirects<'a> {
     }
 
     /// The address that a node names, if the other nodes know it, too. A node that has joined another cluster names nodes of that one.
-    async fn known(&self, address: Address) -> Result<Address, StoreError> {
-        let address = self.completed(address);
-        if self.topology.knows(&address) {
-            return Ok(address);
+    async fn known(&self, mut address: Address) -> Option<Address> {
+        // A node that doesn't know its own address leaves it out. Then the address is the one that we have asked.
+        if address.host.is_empty() {
+            address.host = Address::parse(self.node.address()).map(|own| own.host).unwrap_or_default();
         }
-        self.topology.ask_all(Duration::ZERO, self.left()).await?;
-        let stranger = || StoreError::transient(format!("{address} is no node of the cluster"));
-        if self.topology.knows(&address) { Ok(address) } else { Err(stranger()) }
+        if self.topology.knows(&address) {
+            return Some(address);
+        }
+        self.topology.ask_all(Duration::ZERO, self.left()).await.ok()?;
+        self.topology.knows(&address).then_some(address)
     }
 
     /// The final answer. If an earlier node may have carried out the command, an error says so.
@@ -167,19 +169,11 @@ impl<'a> Redirects<'a> {
         })
     }
 
-    async fn after(&mut self, pause: Duration) -> Result<Arc<Server>, StoreError> {
+    async fn after(&mut self, pause: Duration) -> Option<Arc<Server>> {
         // This state passes by itself, so only time limits the number of tries.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;
-        self.topology.owner(self.slot, self.left()).await
-    }
-
-    /// A node that doesn't know its own address leaves it out. Then the address is the one that we have asked.
-    fn completed(&self, mut address: Address) -> Address {
-        if address.host.is_empty() {
-            address.host = Address::parse(self.node.address()).map(|own| own.host).unwrap_or_default();
-        }
-        address
+        self.topology.owner(self.slot, self.left()).await.ok()
     }
 
     fn left(&self) -> Duration {
