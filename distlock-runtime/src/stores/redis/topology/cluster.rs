@@ -99,13 +99,6 @@ impl Cluster {
         }
         nodes
     }
-
-    async fn redirects(&self, locks: &[Lock<'_>], timeout: Duration) -> Result<Redirects<'_>, StoreError> {
-        match locks.first() {
-            Some(lock) => Redirects::begin(&self.topology, slot(lock.key), lock.timeout, timeout).await,
-            None => Err(StoreError::permanent("no lock was asked for")),
-        }
-    }
 }
 
 impl SendHeartbeats for Cluster {
@@ -115,7 +108,7 @@ impl SendHeartbeats for Cluster {
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
-        self.redirects(locks, self.topology.connect_timeout()).await?.node().send(locks, extra).await
+        Redirects::begin(&self.topology, locks, self.topology.connect_timeout()).await?.node().send(locks, extra).await
     }
 }
 
@@ -147,7 +140,8 @@ impl Servers for Cluster {
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
     ) -> Result<Reply, StoreError> {
-        let mut redirects = self.redirects(locks, time_to_connect(locks, self.topology.connect_timeout())).await?;
+        let mut redirects =
+            Redirects::begin(&self.topology, locks, time_to_connect(locks, self.topology.connect_timeout())).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             let reply = redirects.node().acquire(&in_time, ask, over).await;
@@ -191,7 +185,7 @@ impl Servers for Cluster {
     }
 
     async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
-        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
+        let mut redirects = Redirects::within(&self.topology, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
             // A result has to be saved first, so its release waits until one node has all keys.
@@ -210,7 +204,7 @@ impl Servers for Cluster {
         lock: &Lock<'_>,
         ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
-        let mut redirects = Redirects::within(&self.topology, slot(lock.key), lock.timeout).await?;
+        let mut redirects = Redirects::within(&self.topology, lock).await?;
         loop {
             match ask(redirects.node(), &redirects.in_time(lock)).await {
                 Err(error) if redirects.follow(&error).await => {}
@@ -229,7 +223,7 @@ impl Servers for Cluster {
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
-        let mut redirects = self.redirects(locks, self.topology.connect_timeout()).await?;
+        let mut redirects = Redirects::begin(&self.topology, locks, self.topology.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             match Servers::raise(redirects.node(), &in_time, token).await {

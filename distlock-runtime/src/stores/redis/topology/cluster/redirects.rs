@@ -1,6 +1,7 @@
 //! Follows what nodes say about where a slot is.
 
 use std::error::Error;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use crate::clock::Time;
 use crate::store::{Lock, StoreError};
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::protocol::errors::is_non_local;
+use crate::stores::redis::topology::part::slot;
 use crate::stores::redis::topology::server::Server;
 
 /// How often a command follows redirects without a pause. Usually one is enough. But two nodes may name each other for a moment.
@@ -64,23 +66,20 @@ impl<'a> Redirects<'a> {
     /// Finds the first node for a command, within `search`. The time for an answer begins after that.
     pub(super) async fn begin(
         topology: &'a Topology,
-        slot: u16,
-        timeout: Duration,
+        locks: &[Lock<'_>],
         search: Duration,
-    ) -> Result<Redirects<'a>, StoreError> {
+    ) -> Result<Self, StoreError> {
+        let lock = locks.first().ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
+        let slot = slot(lock.key);
         let node = topology.owner(slot, search).await?;
-        let until = Time::now().saturating_add(timeout);
+        let until = Time::now().saturating_add(lock.timeout);
         Ok(Redirects { topology, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
     }
 
     /// The same for a command whose timeout includes the search.
-    pub(super) async fn within(
-        topology: &'a Topology,
-        slot: u16,
-        timeout: Duration,
-    ) -> Result<Redirects<'a>, StoreError> {
-        let until = Time::now().saturating_add(timeout);
-        Ok(Redirects { until, ..Redirects::begin(topology, slot, timeout, timeout).await? })
+    pub(super) async fn within(topology: &'a Topology, lock: &Lock<'_>) -> Result<Self, StoreError> {
+        let until = Time::now().saturating_add(lock.timeout);
+        Ok(Redirects { until, ..Redirects::begin(topology, from_ref(lock), lock.timeout).await? })
     }
 
     /// The node to send the command to.
