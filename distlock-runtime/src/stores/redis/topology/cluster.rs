@@ -14,11 +14,10 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use self::redirects::{Redirect, Redirects};
 pub(crate) use self::topology::Access;
-use self::topology::{GRACE, Topology, next_of};
+use self::topology::{Topology, gather};
 use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
@@ -123,15 +122,9 @@ impl Servers for Cluster {
         for node in self.topology.owners() {
             tries.spawn(async move { node.connect().await });
         }
-        let (mut until, mut failure) = (None, None);
-        while let Some(tried) = next_of(&mut tries, until).await {
-            match tried {
-                Ok(()) => until = until.or_else(|| Some(Instant::now() + GRACE)),
-                Err(error) => failure = Some(error),
-            }
-        }
+        let (connected, mut failures) = gather(&mut tries).await;
         tries.detach_all();
-        failure.filter(|_| until.is_none()).map_or(Ok(()), Err)
+        failures.pop().filter(|_| connected.is_empty()).map_or(Ok(()), Err)
     }
 
     async fn acquire(

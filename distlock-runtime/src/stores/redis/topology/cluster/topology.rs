@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::view::{Map, View, ids_of};
 use crate::clock::Time;
+use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
 use crate::stores::redis::topology::server::Server;
 use crate::stores::redis::transport::connector::{Setup, Target};
@@ -23,7 +24,7 @@ use crate::sync::RwLock;
 const OVERDUE: Duration = Duration::from_secs(3);
 
 /// For how long to wait for the other nodes once one has answered. This passes only if one of them is silent.
-pub(super) const GRACE: Duration = Duration::from_millis(250);
+const GRACE: Duration = Duration::from_millis(250);
 
 /// When to forget a node that no other node knows any more. Whatever was under way there is over by then.
 const GONE: Duration = Duration::from_secs(60);
@@ -153,18 +154,23 @@ impl Topology {
     }
 }
 
-/// The next outcome. Returns `None` after the last one, or when the time is over.
-pub(super) async fn next_of<T: 'static>(tries: &mut JoinSet<T>, until: Option<Instant>) -> Option<T> {
-    let next = async {
-        loop {
-            if let Ok(outcome) = tries.join_next().await? {
-                return Some(outcome);
+/// Returns the answers and the failures of some nodes. After the first answer, the others have only a moment more.
+pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Result<T, StoreError>>) -> (Vec<T>, Vec<StoreError>) {
+    let (mut answers, mut failures, mut until) = (Vec::new(), Vec::new(), None);
+    loop {
+        let next = match until {
+            Some(until) => timeout_at(until, tries.join_next()).await.ok().flatten(),
+            None => tries.join_next().await,
+        };
+        match next {
+            Some(Ok(Ok(answer))) => {
+                answers.push(answer);
+                until.get_or_insert(Instant::now() + GRACE);
             }
+            Some(Ok(Err(error))) => failures.push(error),
+            Some(Err(_)) => {}
+            None => return (answers, failures),
         }
-    };
-    match until {
-        Some(until) => timeout_at(until, next).await.ok().flatten(),
-        None => next.await,
     }
 }
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use redis::{RedisError, Value};
+use redis::Value;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use super::{GRACE, Topology, next_of};
+use super::{Topology, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
@@ -60,10 +60,11 @@ impl Topology {
             answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
         }
         let mut failure = StoreError::transient(format!("of {}, no node is known to have slots", self.describe()));
-        while let Some(answer) = next_of(&mut answers, None).await {
+        while let Some(answer) = answers.join_next().await {
             match answer {
-                Ok(node) => return Ok(node),
-                Err(error) => failure = error,
+                Ok(Ok(node)) => return Ok(node),
+                Ok(Err(error)) => failure = error,
+                Err(_) => {}
             }
         }
         Err(failure)
@@ -118,22 +119,25 @@ impl Topology {
             return Ok(());
         }
         let begin = Time::now();
-        let mut answers = self.ask(self.some_nodes(most), within).await;
+        let has_claims = |views: &[View]| views.iter().any(|view| !view.claims.is_empty());
+        let (views, _) = ask(self.some_nodes(most), within).await;
         let ids = self.state.read().ids.clone();
-        answers.views = of_one_cluster(answers.views, &ids);
+        let mut views = of_one_cluster(views, &ids);
         let mut is_new = false;
-        if !answers.has_claims() {
+        if !has_claims(&views) {
             // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
-            let seeds = self.access.seeds.iter().map(|seed| (seed.clone(), self.node(seed)));
-            answers = self.ask(seeds.collect(), within).await;
-            let of_known = of_one_cluster(answers.views.clone(), &ids);
-            is_new = of_known.is_empty();
-            answers.views = if is_new { of_one_cluster(answers.views, &BTreeSet::new()) } else { of_known };
+            let seeds = self.access.seeds.iter().map(|seed| (seed.clone(), self.node(seed))).collect();
+            let (all, failures) = ask(seeds, within).await;
+            views = of_one_cluster(all.clone(), &ids);
+            is_new = views.is_empty();
+            if is_new {
+                views = of_one_cluster(all, &BTreeSet::new());
+            }
+            if !has_claims(&views) {
+                return Err(self.explain(&views, &failures));
+            }
         }
-        if !answers.has_claims() {
-            return Err(answers.explain(self));
-        }
-        self.take(&answers.views, is_new);
+        self.take(&views, is_new);
         self.asked.fetch_max(begin.as_nanos(), Ordering::Relaxed);
         Ok(())
     }
@@ -149,52 +153,7 @@ impl Topology {
         nodes
     }
 
-    async fn ask(&self, nodes: Vec<(Address, Arc<Server>)>, within: Duration) -> Answers {
-        let mut questions = JoinSet::new();
-        for (address, node) in nodes {
-            questions.spawn(async move { (address, node.cluster(within).await) });
-        }
-        let mut answers = Answers { views: Vec::new(), failures: Vec::new() };
-        let mut grace = None;
-        while let Some((address, answer)) = next_of(&mut questions, grace).await {
-            match answer {
-                Ok((nodes, slots)) => {
-                    answers.views.push(View::read(&nodes, &slots, &address));
-                    grace.get_or_insert(Instant::now() + GRACE);
-                }
-                Err(error) => answers.failures.push(error),
-            }
-        }
-        answers
-    }
-}
-
-impl Server {
-    /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
-    async fn cluster(&self, timeout: Duration) -> Result<(String, Value), StoreError> {
-        let connection = self.connection(timeout).await?;
-        let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
-        let answers = connection.send_all(&questions, timeout).await.map_err(|error| connection.explain(error))?;
-        let answers: Result<Vec<Value>, RedisError> = answers.into_iter().collect();
-        let mut answers = answers.map_err(|error| connection.explain(error))?.into_iter();
-        let nodes = connection.text(&answers.next().unwrap_or(Value::Nil))?;
-        Ok((nodes, answers.next().unwrap_or(Value::Nil)))
-    }
-}
-
-/// What nodes have answered.
-struct Answers {
-    views: Vec<View>,
-    failures: Vec<StoreError>,
-}
-
-impl Answers {
-    fn has_claims(&self) -> bool {
-        self.views.iter().any(|view| !view.claims.is_empty())
-    }
-
-    fn explain(self, topology: &Topology) -> StoreError {
-        let Answers { views, failures } = self;
+    fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
         let mut reasons: Vec<String> = failures.iter().map(StoreError::to_string).collect();
         if !views.is_empty() {
             reasons.push("nobody has any slots yet".to_owned());
@@ -203,11 +162,34 @@ impl Answers {
             reasons.push("none of them answered in time".to_owned());
         }
         reasons.dedup();
-        let text = format!("{} can't be found out about: {}", topology.describe(), reasons.join("; "));
+        let text = format!("{} can't be found out about: {}", self.describe(), reasons.join("; "));
         if views.is_empty() && !failures.is_empty() && failures.iter().all(|failure| !failure.is_transient()) {
             StoreError::permanent(text)
         } else {
             StoreError::transient(text)
         }
+    }
+}
+
+async fn ask(nodes: Vec<(Address, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
+    let mut questions = JoinSet::new();
+    for (address, node) in nodes {
+        questions.spawn(async move {
+            let (nodes, slots) = node.cluster(within).await?;
+            Ok(View::read(&nodes, &slots, &address))
+        });
+    }
+    gather(&mut questions).await
+}
+
+impl Server {
+    /// What a node knows of its cluster: the answers to `CLUSTER NODES` and `CLUSTER SLOTS`.
+    async fn cluster(&self, timeout: Duration) -> Result<(String, Value), StoreError> {
+        let connection = self.connection(timeout).await?;
+        let questions = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
+        let answers: Result<Vec<_>, _> = connection.send_all(&questions, timeout).await.and_then(Result::from_iter);
+        let mut answers = answers.map_err(|error| connection.explain(error))?.into_iter();
+        let nodes = connection.text(&answers.next().unwrap_or(Value::Nil))?;
+        Ok((nodes, answers.next().unwrap_or(Value::Nil)))
     }
 }
