@@ -13,7 +13,7 @@ use std::sync::Arc;
 use redis::Client;
 
 use self::protocol::identity::Identity;
-use self::topology::cluster::{Access, Cluster};
+use self::topology::cluster::Cluster;
 use self::topology::redlock::Redlock;
 use self::topology::server::Server;
 use self::topology::store::RedisStore;
@@ -71,7 +71,7 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
             let identity = setup.identity.clone();
             let like = configure(like)?;
             let setup = Setup { in_cluster: true, ..setup };
-            Arc::new(RedisStore::new(Cluster::new(Access { seeds, like, setup }), identity))
+            Arc::new(RedisStore::new(Cluster::new(seeds, like, setup), identity))
         }
         Servers::Redlock(_) if config.replica_acks > 0 => {
             return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));

@@ -7,7 +7,6 @@ mod redirects;
 mod topology;
 mod view;
 
-use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +15,8 @@ use futures_util::future::{Either, join_all, select};
 use tokio::task::JoinSet;
 
 use self::redirects::{Redirect, Redirects};
-pub(crate) use self::topology::Access;
-use self::topology::{Topology, gather};
+pub(crate) use self::topology::Cluster;
+use self::topology::gather;
 use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
@@ -30,22 +29,7 @@ use crate::stores::wait::waiters::Reply;
 use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::Mutex;
 
-/// A cluster.
-pub(crate) struct Cluster {
-    topology: Topology,
-}
-
-impl fmt::Debug for Cluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.topology.describe())
-    }
-}
-
 impl Cluster {
-    pub(crate) fn new(access: Access) -> Cluster {
-        Cluster { topology: Topology::new(access) }
-    }
-
     /// Sends each node the request for its locks. If a node names another one for a lock, the lock is asked for alone. So a failing node
     /// delays no answers about the locks of others.
     async fn ask_nodes<T: Send>(
@@ -62,7 +46,7 @@ impl Cluster {
                     let redirected = Mutex::new(Vec::new());
                     let heard = |index, outcome: Result<T, StoreError>| {
                         if outcome.as_ref().is_err_and(StoreError::is_transient) {
-                            self.topology.hurry();
+                            self.hurry();
                         }
                         if outcome.as_ref().err().and_then(Redirect::of).is_some() {
                             redirected.lock().push(index);
@@ -85,7 +69,7 @@ impl Cluster {
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
         let mut nodes: Vec<(Option<Arc<Server>>, Part<'a>)> = Vec::new();
         for (place, lock) in locks.iter().enumerate() {
-            let owner = self.topology.trusted_owner(slot(lock.key));
+            let owner = self.trusted_owner(slot(lock.key));
             let is_same =
                 |node: &Option<Arc<Server>>| node.as_ref().map(Arc::as_ptr) == owner.as_ref().map(Arc::as_ptr);
             if let Some((_, part)) = nodes.iter_mut().find(|(node, _)| is_same(node)) {
@@ -102,12 +86,12 @@ impl Cluster {
 
 impl SendHeartbeats for Cluster {
     fn node(&self, key: &str) -> u64 {
-        self.topology.known_owner(slot(key)).map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
+        self.known_owner(slot(key)).map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
     }
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
-        Redirects::begin(&self.topology, locks, self.topology.connect_timeout()).await?.node().send(locks, extra).await
+        Redirects::begin(self, locks, self.connect_timeout()).await?.node().send(locks, extra).await
     }
 }
 
@@ -117,9 +101,9 @@ impl Servers for Cluster {
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
     /// other nodes, and the node may soon have a successor.
     async fn connect(&self) -> Result<(), StoreError> {
-        self.topology.connect().await?;
+        self.discover().await?;
         let mut tries = JoinSet::new();
-        for node in self.topology.owners() {
+        for node in self.owners() {
             tries.spawn(async move { node.connect().await });
         }
         let (connected, mut failures) = gather(&mut tries).await;
@@ -133,8 +117,7 @@ impl Servers for Cluster {
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
     ) -> Result<Reply, StoreError> {
-        let mut redirects =
-            Redirects::begin(&self.topology, locks, time_to_connect(locks, self.topology.connect_timeout())).await?;
+        let mut redirects = Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             let reply = redirects.node().acquire(&in_time, ask, over).await;
@@ -178,7 +161,7 @@ impl Servers for Cluster {
     }
 
     async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
-        let mut redirects = Redirects::within(&self.topology, lock).await?;
+        let mut redirects = Redirects::within(self, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
             // A result has to be saved first, so its release waits until one node has all keys.
@@ -197,7 +180,7 @@ impl Servers for Cluster {
         lock: &Lock<'_>,
         ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
     ) -> Result<T, StoreError> {
-        let mut redirects = Redirects::within(&self.topology, lock).await?;
+        let mut redirects = Redirects::within(self, lock).await?;
         loop {
             match ask(redirects.node(), &redirects.in_time(lock)).await {
                 Err(error) if redirects.follow(&error).await => {}
@@ -207,16 +190,16 @@ impl Servers for Cluster {
     }
 
     async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {
-        self.topology.connect().await?;
-        Ok(self.topology.owners().iter().map(|node| node.pool.clone()).collect())
+        self.discover().await?;
+        Ok(self.owners().iter().map(|node| node.pool.clone()).collect())
     }
 
     async fn diagnose(&self, timeout: Duration) -> Vec<Finding> {
-        Server::findings_of_all(&self.topology.owners(), false, timeout).await
+        Server::findings_of_all(&self.owners(), false, timeout).await
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
-        let mut redirects = Redirects::begin(&self.topology, locks, self.topology.connect_timeout()).await?;
+        let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
             match Servers::raise(redirects.node(), &in_time, token).await {
@@ -230,11 +213,11 @@ impl Servers for Cluster {
     /// answering. The connection alone wouldn't show either of these.
     async fn subscribe(&self, wakeups: &Wakeups) -> StoreError {
         loop {
-            let node = match self.topology.answering().await {
+            let node = match self.answering().await {
                 Ok(node) => node,
                 Err(error) => return error,
             };
-            let is_lost = pin!(self.topology.is_lost(&node));
+            let is_lost = pin!(self.is_lost(&node));
             if let Either::Left((error, _)) = select(pin!(node.subscribe(wakeups)), is_lost).await {
                 return error;
             }
@@ -242,7 +225,7 @@ impl Servers for Cluster {
     }
 
     async fn run_in_background(&self) {
-        self.topology.watch().await;
+        self.watch().await;
     }
 }
 

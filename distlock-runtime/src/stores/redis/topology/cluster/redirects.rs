@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-use super::topology::Topology;
+use super::topology::Cluster;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
 use crate::stores::redis::protocol::address::Address;
@@ -23,7 +23,7 @@ const MOST: u32 = 100;
 
 /// The redirects of one command.
 pub(super) struct Redirects<'a> {
-    topology: &'a Topology,
+    cluster: &'a Cluster,
     slot: u16,
     node: Arc<Server>,
     followed: u32,
@@ -64,22 +64,18 @@ impl Redirect {
 
 impl<'a> Redirects<'a> {
     /// Finds the first node for a command, within `search`. The time for an answer begins after that.
-    pub(super) async fn begin(
-        topology: &'a Topology,
-        locks: &[Lock<'_>],
-        search: Duration,
-    ) -> Result<Self, StoreError> {
+    pub(super) async fn begin(cluster: &'a Cluster, locks: &[Lock<'_>], search: Duration) -> Result<Self, StoreError> {
         let lock = locks.first().ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
         let slot = slot(lock.key);
-        let node = topology.owner(slot, search).await?;
+        let node = cluster.owner(slot, search).await?;
         let until = Time::now().saturating_add(lock.timeout);
-        Ok(Redirects { topology, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
+        Ok(Redirects { cluster, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
     }
 
     /// The same for a command whose timeout includes the search.
-    pub(super) async fn within(topology: &'a Topology, lock: &Lock<'_>) -> Result<Self, StoreError> {
+    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self, StoreError> {
         let until = Time::now().saturating_add(lock.timeout);
-        Ok(Redirects { until, ..Redirects::begin(topology, from_ref(lock), lock.timeout).await? })
+        Ok(Redirects { until, ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await? })
     }
 
     /// The node to send the command to.
@@ -97,7 +93,7 @@ impl<'a> Redirects<'a> {
         self.may_be_done |= error.is_unanswered();
         let Some(redirect) = Redirect::of(error) else {
             if error.is_transient() {
-                self.topology.hurry();
+                self.cluster.hurry();
             }
             return false;
         };
@@ -105,14 +101,14 @@ impl<'a> Redirects<'a> {
         self.is_migrating = matches!(redirect, Redirect::Ask(_) | Redirect::TryAgain);
         let next = match redirect {
             Redirect::Moved(address) => {
-                self.known(address).await.map(|address| self.topology.move_slot(self.slot, &address))
+                self.known(address).await.map(|address| self.cluster.move_slot(self.slot, &address))
             }
             Redirect::Ask(address) => {
-                self.known(address).await.map(|address| Arc::new(self.topology.node(&address).asking()))
+                self.known(address).await.map(|address| Arc::new(self.cluster.node_at(&address).asking()))
             }
             Redirect::TryAgain => self.after(Duration::from_millis(fastrand::u64(5..20))).await,
             Redirect::Down => {
-                self.topology.hurry();
+                self.cluster.hurry();
                 self.after(Duration::from_millis(fastrand::u64(50..100))).await
             }
         };
@@ -130,11 +126,11 @@ impl<'a> Redirects<'a> {
         if address.host.is_empty() {
             address.host = Address::parse(self.node.address()).map(|own| own.host).unwrap_or_default();
         }
-        if self.topology.knows(&address) {
+        if self.cluster.knows(&address) {
             return Some(address);
         }
-        self.topology.ask_all(Duration::ZERO, self.left()).await.ok()?;
-        self.topology.knows(&address).then_some(address)
+        self.cluster.ask_all(Duration::ZERO, self.left()).await.ok()?;
+        self.cluster.knows(&address).then_some(address)
     }
 
     /// The final answer. If an earlier node may have carried out the command, an error says so.
@@ -172,7 +168,7 @@ impl<'a> Redirects<'a> {
         // This state passes by itself, so only time limits the number of tries.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;
-        self.topology.owner(self.slot, self.left()).await.ok()
+        self.cluster.owner(self.slot, self.left()).await.ok()
     }
 
     fn left(&self) -> Duration {

@@ -3,6 +3,7 @@
 mod discovery;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,17 +30,12 @@ const GRACE: Duration = Duration::from_millis(250);
 /// When to forget a node that no other node knows any more. Whatever was under way there is over by then.
 const GONE: Duration = Duration::from_secs(60);
 
-/// How to connect to the nodes of a cluster.
-pub(crate) struct Access {
-    pub(crate) seeds: Vec<Address>,
+/// A cluster, and what is known of it.
+pub(crate) struct Cluster {
+    seeds: Vec<Address>,
     /// The settings of all connections. Its address doesn't matter.
-    pub(crate) like: ConnectionInfo,
-    pub(crate) setup: Setup,
-}
-
-/// What is known of a cluster.
-pub(super) struct Topology {
-    access: Access,
+    like: ConnectionInfo,
+    setup: Setup,
     state: RwLock<State>,
     /// When the nodes were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -65,8 +61,15 @@ struct Node {
     known: Time,
 }
 
-impl Topology {
-    pub(super) fn new(access: Access) -> Topology {
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seeds: Vec<_> = self.seeds.iter().map(Address::to_string).collect();
+        write!(f, "the cluster of {}", seeds.join(", "))
+    }
+}
+
+impl Cluster {
+    pub(crate) fn new(seeds: Vec<Address>, like: ConnectionInfo, setup: Setup) -> Cluster {
         let state = RwLock::new(State {
             map: Map::new(),
             nodes: HashMap::new(),
@@ -74,16 +77,11 @@ impl Topology {
             addresses: HashSet::new(),
         });
         let (asking, urgent) = (Mutex::new(()), Mutex::new(()));
-        Topology { access, state, asked: AtomicU64::new(0), asking, urgent, hurry: Notify::new() }
+        Cluster { seeds, like, setup, state, asked: AtomicU64::new(0), asking, urgent, hurry: Notify::new() }
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
-        self.access.setup.dialer.timeout
-    }
-
-    pub(super) fn describe(&self) -> String {
-        let seeds: Vec<_> = self.access.seeds.iter().map(Address::to_string).collect();
-        format!("the cluster of {}", seeds.join(", "))
+        self.setup.dialer.timeout
     }
 
     /// The node that has a slot, unless that is unknown or may be out of date.
@@ -109,15 +107,15 @@ impl Topology {
     }
 
     /// The node at an address that another node names.
-    pub(super) fn node(&self, address: &Address) -> Arc<Server> {
-        self.state.write().node(address, &self.access)
+    pub(super) fn node_at(&self, address: &Address) -> Arc<Server> {
+        self.state.write().node(address, self)
     }
 
     /// Notes that another node has a slot now.
     pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Arc<Server> {
         let mut state = self.state.write();
         state.map.move_slot(slot, address);
-        state.node(address, &self.access)
+        state.node(address, self)
     }
 
     /// Has the nodes asked soon. Something has failed, perhaps because another node has taken over.
@@ -135,7 +133,7 @@ impl Topology {
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.iter().cloned()).collect();
         for address in views.iter().flat_map(|view| view.claims.iter().map(|claim| &claim.address)) {
-            state.node(address, &self.access);
+            state.node(address, self);
         }
         for address in views.iter().flat_map(|view| &view.nodes) {
             if let Some(node) = state.nodes.get_mut(address) {
@@ -175,10 +173,10 @@ pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Result<T, StoreError>
 }
 
 impl State {
-    fn node(&mut self, address: &Address, access: &Access) -> Arc<Server> {
+    fn node(&mut self, address: &Address, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
-            let target = Target::Server(Arc::new(address.with_settings(&access.like)));
-            Node { server: Arc::new(Server::new(target, &access.setup)), known: Time::now() }
+            let target = Target::Server(Arc::new(address.with_settings(&cluster.like)));
+            Node { server: Arc::new(Server::new(target, &cluster.setup)), known: Time::now() }
         });
         node.server.clone()
     }

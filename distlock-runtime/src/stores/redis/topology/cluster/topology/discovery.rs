@@ -9,7 +9,7 @@ use redis::Value;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Topology, gather};
+use super::{Cluster, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::redis::protocol::address::Address;
@@ -29,9 +29,9 @@ const SAMPLE: usize = 5;
 /// How long to wait for another caller that asks.
 const TURN: Duration = Duration::from_millis(500);
 
-impl Topology {
+impl Cluster {
     /// Finds the nodes of the cluster.
-    pub(crate) async fn connect(&self) -> Result<(), StoreError> {
+    pub(crate) async fn discover(&self) -> Result<(), StoreError> {
         self.refresh(usize::MAX, PAUSE, self.connect_timeout()).await
     }
 
@@ -49,7 +49,7 @@ impl Topology {
 
     async fn owner_after_asking(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>, StoreError> {
         self.ask_all(PAUSE, timeout).await?;
-        let nobody = || format!("of {}, no node is known to have slot {slot}", self.describe());
+        let nobody = || format!("of {self:?}, no node is known to have slot {slot}");
         self.known_owner(slot).ok_or_else(|| StoreError::transient(nobody()))
     }
 
@@ -59,7 +59,7 @@ impl Topology {
         for node in self.owners() {
             answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
         }
-        let mut failure = StoreError::transient(format!("of {}, no node is known to have slots", self.describe()));
+        let mut failure = StoreError::transient(format!("of {self:?}, no node is known to have slots"));
         while let Some(answer) = answers.join_next().await {
             match answer {
                 Ok(Ok(node)) => return Ok(node),
@@ -100,7 +100,7 @@ impl Topology {
 
     /// Asks all nodes, unless somebody did so less than `age` ago.
     pub(crate) async fn ask_all(&self, age: Duration, within: Duration) -> Result<(), StoreError> {
-        let late = |_| StoreError::transient(format!("{} could not be found out about in time", self.describe()));
+        let late = |_| StoreError::transient(format!("{self:?} could not be found out about in time"));
         timeout(within, self.refresh(usize::MAX, age, within)).await.map_err(late)?
     }
 
@@ -126,7 +126,7 @@ impl Topology {
         let mut is_new = false;
         if !has_claims(&views) {
             // None of the known nodes has an answer. The nodes that the URL names are the cluster, whatever it was before.
-            let seeds = self.access.seeds.iter().map(|seed| (seed.clone(), self.node(seed))).collect();
+            let seeds = self.seeds.iter().map(|seed| (seed.clone(), self.node_at(seed))).collect();
             let (all, failures) = ask(seeds, within).await;
             views = of_one_cluster(all.clone(), &ids);
             is_new = views.is_empty();
@@ -162,7 +162,7 @@ impl Topology {
             reasons.push("none of them answered in time".to_owned());
         }
         reasons.dedup();
-        let text = format!("{} can't be found out about: {}", self.describe(), reasons.join("; "));
+        let text = format!("{self:?} can't be found out about: {}", reasons.join("; "));
         if views.is_empty() && !failures.is_empty() && failures.iter().all(|failure| !failure.is_transient()) {
             StoreError::permanent(text)
         } else {
