@@ -7,6 +7,7 @@ mod redirects;
 mod topology;
 mod view;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +41,7 @@ impl Cluster {
         one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
     ) {
         let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
-            let mut alone = Vec::new();
-            match node {
+            let alone = match node {
                 Some(node) => {
                     let redirected = Mutex::new(Vec::new());
                     let heard = |index, outcome: Result<T, StoreError>| {
@@ -55,10 +55,10 @@ impl Cluster {
                         }
                     };
                     all(&node, &part.locks, &heard).await;
-                    alone.extend(redirected.into_inner());
+                    redirected.into_inner()
                 }
-                None => alone.extend(0..part.locks.len()),
-            }
+                None => (0..part.locks.len()).collect(),
+            };
             let alone = alone.iter().filter_map(|index| Some((*index, part.locks.get(*index)?)));
             join_all(alone.map(async |(index, lock)| answer(part.place(index), one(self, lock).await))).await;
         });
@@ -67,20 +67,13 @@ impl Cluster {
 
     /// Divides locks by their nodes. Some nodes may be unknown.
     fn by_node<'a>(&self, locks: &[Lock<'a>]) -> Vec<(Option<Arc<Server>>, Part<'a>)> {
-        let mut nodes: Vec<(Option<Arc<Server>>, Part<'a>)> = Vec::new();
+        let mut nodes = BTreeMap::new();
         for (place, lock) in locks.iter().enumerate() {
             let owner = self.trusted_owner(slot(lock.key));
-            let is_same =
-                |node: &Option<Arc<Server>>| node.as_ref().map(Arc::as_ptr) == owner.as_ref().map(Arc::as_ptr);
-            if let Some((_, part)) = nodes.iter_mut().find(|(node, _)| is_same(node)) {
-                part.push(place, *lock);
-            } else {
-                let mut part = Part::default();
-                part.push(place, *lock);
-                nodes.push((owner, part));
-            }
+            let (_, part) = nodes.entry(owner.as_ref().map(Arc::as_ptr)).or_insert((owner, Part::default()));
+            part.push(place, *lock);
         }
-        nodes
+        nodes.into_values().collect()
     }
 }
 
