@@ -8,16 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use redis::ConnectionInfo;
 use tokio::sync::watch as latest;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use self::election::{Predecessor, PrimaryElection, Vote};
 use super::link::{Link, open};
 use super::stream::Dialer;
 use crate::clock::Time;
-use crate::store::StoreError;
+use crate::store::{Boxed, StoreError};
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
 use crate::stores::redis::protocol::address::Address;
@@ -94,10 +95,10 @@ impl Service {
         login: Option<&Credentials>,
     ) -> Result<Found, StoreError> {
         let begin = Time::now();
-        let (mut election, mut questions) = (PrimaryElection::new(self.sentinels.len()), JoinSet::new());
-        for sentinel in 0..self.sentinels.len() {
-            let service = self.clone();
-            questions.spawn(handshake(time, async move { Answer::Sentinel(sentinel, service.ask(sentinel).await) }));
+        let mut election = PrimaryElection::new(self.sentinels.len());
+        let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();
+        for (place, sentinel) in self.sentinels.iter().enumerate() {
+            questions.push(Box::pin(handshake(time, async move { Answer::Sentinel(place, self.ask(sentinel).await) })));
         }
         let mut grace = None;
         loop {
@@ -108,20 +109,19 @@ impl Service {
                 return Ok(Found { primary, link });
             }
             let next = match grace.filter(|_| !is_over) {
-                Some(grace) => timeout_at(grace, questions.join_next()).await,
-                None => Ok(questions.join_next().await),
+                Some(grace) => timeout_at(grace, questions.next()).await,
+                None => Ok(questions.next().await),
             };
             match next {
-                Ok(Some(Ok(Some(Answer::Sentinel(sentinel, vote))))) => {
+                Ok(Some(Some(Answer::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
-                        let (service, login) = (self.clone(), login.cloned());
-                        questions.spawn(handshake(time, async move {
-                            Answer::Server(address.clone(), service.connect(&address, login.as_ref()).await)
-                        }));
+                        questions.push(Box::pin(handshake(time, async move {
+                            Answer::Server(address.clone(), self.connect(&address, login).await)
+                        })));
                     }
                 }
-                Ok(Some(Ok(Some(Answer::Server(address, outcome))))) => election.met(&address, outcome),
-                Ok(Some(_)) | Err(_) => {}
+                Ok(Some(Some(Answer::Server(address, outcome)))) => election.met(&address, outcome),
+                Ok(Some(None)) | Err(_) => {}
                 Ok(None) => return Err(election.explain(&self.name, &self.names)),
             }
             if election.has_primary() {
@@ -130,13 +130,10 @@ impl Service {
         }
     }
 
-    async fn ask(&self, sentinel: usize) -> Vote {
-        match self.sentinels.get(sentinel) {
-            Some(sentinel) => match ask::ask(sentinel, &self.dialer, &self.name).await {
-                Ok((vote, _)) => vote,
-                Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
-            },
-            None => Vote::Unknown,
+    async fn ask(&self, sentinel: &ConnectionInfo) -> Vote {
+        match ask::ask(sentinel, &self.dialer, &self.name).await {
+            Ok((vote, _)) => vote,
+            Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
         }
     }
 

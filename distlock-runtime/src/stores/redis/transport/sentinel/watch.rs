@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::ask;
@@ -86,32 +86,19 @@ impl Service {
     }
 
     /// Asks all sentinels at once, over connections that are kept. Returns what they name, in the order of the list.
-    async fn poll(self: &Arc<Self>, connections: &mut [Option<Link>]) -> Vec<Naming> {
-        let mut questions = JoinSet::new();
-        for (sentinel, connection) in connections.iter_mut().enumerate() {
-            let (service, connection) = (self.clone(), connection.take());
-            questions.spawn(async move {
-                (sentinel, timeout(PERIOD, service.ask_over(sentinel, connection)).await.ok().flatten())
+    async fn poll(&self, connections: &mut [Option<Link>]) -> Vec<Naming> {
+        let mut questions = Vec::new();
+        for (place, (sentinel, connection)) in self.sentinels.iter().zip(connections).enumerate() {
+            questions.push(async move {
+                let (vote, link) = match connection.take() {
+                    Some(link) => (timeout(PERIOD, ask::question(&link, &self.name)).await.ok()?.ok()?, link),
+                    None => timeout(PERIOD, ask::ask(sentinel, &self.dialer, &self.name)).await.ok()?.ok()?,
+                };
+                *connection = Some(link);
+                let Vote::For(address, epoch) = vote else { return None };
+                Some((place, address, epoch))
             });
         }
-        let mut named = Vec::new();
-        while let Some(answer) = questions.join_next().await {
-            let Ok((sentinel, Some((vote, connection)))) = answer else { continue };
-            if let Some(slot) = connections.get_mut(sentinel) {
-                *slot = Some(connection);
-            }
-            if let Vote::For(address, epoch) = vote {
-                named.push((sentinel, address, epoch));
-            }
-        }
-        named.sort_unstable_by_key(|(sentinel, ..)| *sentinel);
-        named
-    }
-
-    async fn ask_over(&self, sentinel: usize, connection: Option<Link>) -> Option<(Vote, Link)> {
-        match connection {
-            Some(link) => Some((ask::question(&link, &self.name).await.ok()?, link)),
-            None => ask::ask(self.sentinels.get(sentinel)?, &self.dialer, &self.name).await.ok(),
-        }
+        join_all(questions).await.into_iter().flatten().collect()
     }
 }
