@@ -27,7 +27,14 @@ enum Met<C> {
 /// What the sentinels of a service say, and the servers that they name.
 pub(super) struct PrimaryElection<C> {
     votes: Vec<Option<Vote>>,
-    servers: Vec<(Address, Met<C>)>,
+    servers: Vec<Candidate<C>>,
+}
+
+/// A server that a sentinel names.
+struct Candidate<C> {
+    address: Address,
+    support: Support,
+    met: Met<C>,
 }
 
 /// The primary that was found before.
@@ -45,33 +52,38 @@ struct Support {
     first: Reverse<usize>,
 }
 
-impl<C> PrimaryElection<C> {
+impl<C: Clone> PrimaryElection<C> {
     pub(super) fn new(sentinels: usize) -> PrimaryElection<C> {
         PrimaryElection { votes: vec![None; sentinels], servers: Vec::new() }
     }
 
     /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has named it.
     pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Address> {
-        let named = match &vote {
-            Vote::For(address, _) if self.servers.iter().all(|(known, _)| known != address) => Some(address.clone()),
-            _ => None,
-        };
-        if let Some(slot) = self.votes.get_mut(sentinel) {
-            *slot = Some(vote);
+        *self.votes.get_mut(sentinel)? = Some(vote.clone());
+        let Vote::For(address, epoch) = vote else { return None };
+        let first = Reverse(sentinel);
+        if let Some(Candidate { support, .. }) = self.servers.iter_mut().find(|server| server.address == address) {
+            *support =
+                Support { epoch: support.epoch.max(epoch), votes: support.votes + 1, first: support.first.max(first) };
+            return None;
         }
-        self.servers.extend(named.clone().map(|address| (address, Met::NotYet)));
-        named
+        self.servers.push(Candidate {
+            address: address.clone(),
+            support: Support { epoch, votes: 1, first },
+            met: Met::NotYet,
+        });
+        Some(address)
     }
 
     /// Notes what came of asking a server.
     pub(super) fn met(&mut self, address: &Address, outcome: Result<C, StoreError>) {
-        if let Some((_, met)) = self.servers.iter_mut().find(|(known, _)| known == address) {
-            *met = outcome.map_or_else(Met::Not, Met::Primary);
+        if let Some(server) = self.servers.iter_mut().find(|server| server.address == *address) {
+            server.met = outcome.map_or_else(Met::Not, Met::Primary);
         }
     }
 
     pub(super) fn has_primary(&self) -> bool {
-        self.servers.iter().any(|(_, met)| matches!(met, Met::Primary(_)))
+        self.servers.iter().any(|server| matches!(&server.met, Met::Primary(_)))
     }
 
     /// Returns the primary, if it is certain by now. If the election `is_over`, missing answers don't matter any more.
@@ -80,20 +92,18 @@ impl<C> PrimaryElection<C> {
     /// latest epoch counts, even if a single sentinel names it. A server with an earlier epoch needs a majority of the sentinels. Earlier
     /// means: than that of a server that can't be reached, or than that of the primary that was found before. A majority can name it if the
     /// sentinels were set up again.
-    pub(super) fn winner(&mut self, before: Option<&Predecessor>, is_over: bool) -> Option<(Address, u64, C)> {
+    pub(super) fn winner(&self, before: Option<&Predecessor>, is_over: bool) -> Option<(Address, u64, C)> {
         if !is_over && self.votes.iter().any(Option::is_none) {
             return None;
         }
-        let mut order: Vec<_> = (0..self.servers.len()).map(|at| (self.support(at), at)).collect();
-        order.sort_unstable_by_key(|(support, _)| Reverse(*support));
+        let mut order: Vec<_> = self.servers.iter().collect();
+        order.sort_unstable_by_key(|server| Reverse(server.support));
         let mut latest = 0;
-        for (support, at) in order {
-            match self.servers.get(at) {
-                Some((_, Met::NotYet)) if !is_over => return None,
-                Some((_, Met::Primary(_))) if self.may_be(support, latest, before) => {
-                    let (address, met) = self.servers.swap_remove(at);
-                    let Met::Primary(connection) = met else { return None };
-                    return Some((address, support.epoch, connection));
+        for Candidate { address, support, met } in order {
+            match met {
+                Met::NotYet if !is_over => return None,
+                Met::Primary(connection) if self.may_be(*support, latest, before) => {
+                    return Some((address.clone(), support.epoch, connection.clone()));
                 }
                 _ => latest = latest.max(support.epoch),
             }
@@ -107,19 +117,6 @@ impl<C> PrimaryElection<C> {
         (support.epoch >= latest || has_majority) && before.is_none_or(succeeds)
     }
 
-    fn support(&self, server: usize) -> Support {
-        let named = |vote: &Option<Vote>| match (vote, self.servers.get(server)) {
-            (Some(Vote::For(address, epoch)), Some((server, _))) if address == server => Some(*epoch),
-            _ => None,
-        };
-        let epochs = self.votes.iter().enumerate().filter_map(|(sentinel, vote)| Some((sentinel, named(vote)?)));
-        epochs.fold(Support { epoch: 0, votes: 0, first: Reverse(usize::MAX) }, |support, (sentinel, epoch)| Support {
-            epoch: support.epoch.max(epoch),
-            votes: support.votes + 1,
-            first: support.first.max(Reverse(sentinel)),
-        })
-    }
-
     /// What each sentinel says, and what came of asking the servers that they name.
     pub(super) fn explain(&self, service: &str, sentinels: &[String]) -> StoreError {
         let votes = self.votes.iter().zip(sentinels).map(|(vote, name)| match vote {
@@ -128,7 +125,7 @@ impl<C> PrimaryElection<C> {
             Some(Vote::Failed(failure)) => failure.to_string(),
             None => format!("the sentinel {name} did not answer in time"),
         });
-        let met = self.servers.iter().map(|(address, met)| match met {
+        let met = self.servers.iter().map(|Candidate { address, met, .. }| match met {
             Met::NotYet => format!("{address} did not answer in time"),
             Met::Primary(_) => format!("{address} is out of date: others were named with a later epoch"),
             Met::Not(failure) => failure.to_string(),
@@ -139,7 +136,8 @@ impl<C> PrimaryElection<C> {
 
     /// Whether another try would be useless, because somebody has to fix something.
     fn will_last(&self) -> bool {
-        let servers = self.servers.iter().all(|(_, met)| matches!(met, Met::Not(failure) if !failure.is_transient()));
+        let servers =
+            self.servers.iter().all(|server| matches!(&server.met, Met::Not(failure) if !failure.is_transient()));
         let refused = self.votes.iter().flatten().any(|vote| matches!(vote, Vote::Failed(f) if !f.is_transient()));
         let unknown = self.votes.iter().all(|vote| matches!(vote, Some(Vote::Unknown)));
         servers && (!self.servers.is_empty() || refused || unknown)
