@@ -48,6 +48,11 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
+/// The elements of an array. Any other value has none.
+pub(crate) fn elements(value: &Value) -> &[Value] {
+    if let Value::Array(values) = value { values } else { &[] }
+}
+
 #[cfg(test)]
 mod tests {
     use super::Address;

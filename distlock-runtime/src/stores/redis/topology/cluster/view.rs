@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use redis::Value;
 
-use crate::stores::redis::protocol::address::{Address, text};
+use crate::stores::redis::protocol::address::{Address, elements, text};
 use crate::stores::redis::topology::part::SLOTS;
 
 /// What one node says.
@@ -68,15 +68,12 @@ fn address(at: &str) -> Option<Address> {
 /// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer has a first and a last slot, and then
 /// nodes with address, port and id. If an address is missing, it is the one that was asked.
 fn endpoints(slots: &Value) -> HashMap<String, Address> {
-    let array = |value: &Value| if let Value::Array(values) = value { values.clone() } else { Vec::new() };
     let mut endpoints = HashMap::new();
-    for node in array(slots).iter().flat_map(|part| array(part).into_iter().skip(2)) {
-        let (host, port, id) = match array(&node).as_slice() {
-            [host, Value::Int(port), id, ..] => (text(host).unwrap_or_default(), *port, text(id)),
-            _ => continue,
-        };
+    for node in elements(slots).iter().flat_map(|part| elements(part).iter().skip(2)) {
+        let [host, Value::Int(port), id, ..] = elements(node) else { continue };
+        let host = text(host).unwrap_or_default();
         // A question mark means that the node should have a name, but has none.
-        if let (Some(id), Ok(port), true) = (id, u16::try_from(port), host != "?") {
+        if let (Some(id), Ok(port), true) = (text(id), u16::try_from(*port), host != "?") {
             endpoints.insert(id, Address { host, port });
         }
     }

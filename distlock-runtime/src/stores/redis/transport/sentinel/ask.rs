@@ -6,7 +6,7 @@ use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 
 use super::election::Vote;
 use crate::store::StoreError;
-use crate::stores::redis::protocol::address::{Address, text};
+use crate::stores::redis::protocol::address::{Address, elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
 use crate::stores::redis::transport::link::{Link, over};
@@ -27,7 +27,10 @@ pub(super) async fn question(sentinel: &Link, service: &str) -> Result<Vote, Red
     let questions = ["GET-MASTER-ADDR-BY-NAME", "MASTER"].map(|name| Command::new("SENTINEL").arg(name).arg(service));
     let mut answers = sentinel.send_all(&questions, Duration::MAX).await?.into_iter().map(Value::extract_error);
     let (address, details) = (answers.next().unwrap_or(Ok(Value::Nil))?, answers.next());
-    let Some(address) = address_in(&address)? else { return Ok(Vote::Unknown) };
+    if address == Value::Nil {
+        return Ok(Vote::Unknown);
+    }
+    let address = address_in(&address).ok_or((ErrorKind::UnexpectedReturnType, "it answers as no sentinel does"))?;
     Ok(Vote::For(address, epoch_in(&details.unwrap_or(Ok(Value::Nil))?)))
 }
 
@@ -43,10 +46,8 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
 /// Checks that a server calls itself a primary.
 pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), StoreError> {
     let answer = link.send(&Command::new("ROLE"), Duration::MAX).await;
-    let role = match answer.map_err(|error| explain_connect(error, address))? {
-        Value::Array(parts) => parts.first().and_then(text),
-        _ => None,
-    };
+    let answer = answer.map_err(|error| explain_connect(error, address))?;
+    let role = elements(&answer).first().and_then(text);
     match role.as_deref() {
         Some("master") => Ok(()),
         Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
@@ -57,22 +58,14 @@ pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), StoreEr
     }
 }
 
-fn address_in(answer: &Value) -> Result<Option<Address>, RedisError> {
-    let parts = match answer {
-        Value::Nil => return Ok(None),
-        Value::Array(parts) => parts.as_slice(),
-        _ => &[],
-    };
-    let (host, port) = (parts.first().and_then(text), parts.get(1).and_then(text).and_then(|port| port.parse().ok()));
-    match (host, port) {
-        (Some(host), Some(port)) => Ok(Some(Address { host, port })),
-        _ => Err(RedisError::from((ErrorKind::UnexpectedReturnType, "it answers as no sentinel does"))),
-    }
+fn address_in(answer: &Value) -> Option<Address> {
+    let [host, port, ..] = elements(answer) else { return None };
+    Some(Address { host: text(host)?, port: text(port)?.parse().ok()? })
 }
 
 /// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates a sentinel.
 fn epoch_in(answer: &Value) -> u64 {
-    let Value::Array(fields) = answer else { return 0 };
-    let mut pairs = fields.chunks_exact(2).filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
+    let mut pairs =
+        elements(answer).chunks_exact(2).filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
     pairs.find(|(name, _)| name == "config-epoch").and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0)
 }
