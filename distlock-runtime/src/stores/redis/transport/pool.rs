@@ -52,8 +52,8 @@ impl Pool {
     /// # Cancel safety
     ///
     /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
-    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
-        match self.usable(runtime()?.id()) {
+    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Outcome {
+        match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // The future is in a box, because it is larger than what each command should carry.
             None => Box::pin(self.connect(timeout)).await,
@@ -62,36 +62,31 @@ impl Pool {
 
     /// Whether the running runtime has a connection that works.
     pub(crate) fn is_ready(&self) -> bool {
-        runtime().is_ok_and(|runtime| self.usable(runtime.id()).is_some())
+        self.with_attempt(Reconnect::connection).is_some()
     }
 
     /// Why the running runtime has no connection, if the last attempt failed.
     pub(crate) fn why_none(&self) -> Option<StoreError> {
-        let id = Handle::try_current().ok()?.id();
-        let slots = self.slots.read();
-        slots.iter().find(|slot| slot.id == id)?.attempt.failure()
+        self.with_attempt(Reconnect::failure)
     }
 
     /// Begins to open a connection for the running runtime, unless one works or is being opened.
     pub(crate) fn begin(self: &Arc<Self>) {
-        let Ok(runtime) = Handle::try_current() else { return };
-        let slots = self.slots.read();
-        let slot = slots.iter().find(|slot| slot.id == runtime.id());
-        let begun = slot.is_some_and(|slot| slot.attempt.current().is_some());
-        drop(slots);
-        if !begun {
+        if self.with_attempt(Reconnect::current).is_none()
+            && let Ok(runtime) = Handle::try_current()
+        {
             // Callers that need the connection join the attempt later.
             drop(self.join_attempt(&runtime));
         }
     }
 
-    /// Returns the connection of a runtime, if it works.
-    fn usable(&self, id: runtime::Id) -> Option<Arc<Connection>> {
-        let slots = self.slots.read();
-        slots.iter().find(|slot| slot.id == id)?.attempt.connection()
+    /// Looks at the running runtime's latest attempt to connect.
+    fn with_attempt<T>(&self, look: impl FnOnce(&Reconnect<Connection>) -> Option<T>) -> Option<T> {
+        let id = Handle::try_current().ok()?.id();
+        look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
     }
 
-    async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Outcome {
         let address = &self.connector.endpoint.address;
         let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;
@@ -164,10 +159,7 @@ struct SlotRemover {
 impl Drop for SlotRemover {
     fn drop(&mut self) {
         let Some(pool) = self.pool.upgrade() else { return };
-        let left = {
-            let mut slots = pool.slots.write();
-            slots.extract_if(.., |slot| slot.number == self.number).collect::<Vec<_>>()
-        };
+        let left: Vec<_> = pool.slots.write().extract_if(.., |slot| slot.number == self.number).collect();
         // The slot is dropped after the lock, because its destructors may take the lock again.
         drop(left);
     }
