@@ -45,16 +45,15 @@ impl Checks {
         if BY_INFO.iter().all(|check| self.skipped.contains(check)) {
             return;
         }
-        match connection.send(&Command::new("INFO"), timeout).await {
-            Ok(Value::BulkString(text)) => self.warn_about(&String::from_utf8_lossy(&text), address),
-            Ok(Value::VerbatimString { text, .. }) => self.warn_about(&text, address),
-            Ok(_) => debug!(target: "distlock", address, "the server was not inspected: INFO has an unknown form"),
-            Err(error) => debug!(target: "distlock", address, %error, "the server was not inspected"),
-        }
-    }
-
-    fn warn_about(&self, info: &str, address: &str) {
-        for (check, finding) in Info(info).problems() {
+        let info = match connection.send(&Command::new("INFO"), timeout).await {
+            Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
+            Ok(Value::VerbatimString { text, .. }) => text,
+            Ok(_) => {
+                return debug!(target: "distlock", address, "the server was not inspected: INFO has an unknown form");
+            }
+            Err(error) => return debug!(target: "distlock", address, %error, "the server was not inspected"),
+        };
+        for (check, finding) in Info(&info).problems() {
             self.warn(check, &finding, address);
         }
     }

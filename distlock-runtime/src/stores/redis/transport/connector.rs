@@ -55,8 +55,8 @@ pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) setup: Setup,
-    /// Checks the server again after a connection was lost. It may have restarted, or another one may have taken its place.
-    checks: Option<Arc<Checks>>,
+    /// Whether to check the server again after a connection was lost. It may have restarted, or another one may have taken its place.
+    has_checks: bool,
 }
 
 pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
@@ -75,12 +75,12 @@ impl Connector {
             in_cluster: setup.in_cluster,
             has_batches: setup.has_batches,
         });
-        Connector { target, endpoint, setup: setup.clone(), checks: Some(setup.checks.clone()) }
+        Connector { target, endpoint, setup: setup.clone(), has_checks: true }
     }
 
     /// The same, for further connections to a server that is checked already.
     pub(crate) fn without_checks(&self) -> Connector {
-        Connector { checks: None, ..self.clone() }
+        Connector { has_checks: false, ..self.clone() }
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
@@ -133,18 +133,13 @@ impl Connector {
             }
             let Ok(ended) = timeout(stagger, tries.join_next()).await else { continue };
             let connection = ended.and_then(Result::ok).ok_or_else(|| self.timed_out())??;
-            if again {
-                self.check(&connection);
+            if again && self.has_checks {
+                // Callers wait for the connection, so the check runs in the background.
+                let (checks, connection, time) =
+                    (self.setup.checks.clone(), connection.clone(), self.connect_timeout());
+                tokio::spawn(async move { checks.check(&connection, time).await });
             }
             return Ok(connection);
-        }
-    }
-
-    /// Checks the server in the background, because callers wait for the connection.
-    fn check(&self, connection: &Arc<Connection>) {
-        if let Some(checks) = self.checks.clone() {
-            let (connection, timeout) = (connection.clone(), self.connect_timeout());
-            tokio::spawn(async move { checks.check(&connection, timeout).await });
         }
     }
 
