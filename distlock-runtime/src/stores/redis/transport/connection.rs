@@ -1,5 +1,6 @@
 //! A connection to a server. After each command, the answer shows whether the connection is still good.
 
+use std::iter::from_fn;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -130,7 +131,7 @@ impl Connection {
 
     pub(crate) async fn send(&self, command: &Command, timeout: Duration) -> Result<Value, RedisError> {
         if self.asking {
-            let mut answers = Box::pin(self.send_all_asking(from_ref(command), timeout)).await?;
+            let mut answers = Box::pin(self.send_all(from_ref(command), timeout)).await?;
             return answers.pop().unwrap_or(Ok(Value::Nil));
         }
         let answer = self.link.send(command, timeout).await;
@@ -143,33 +144,22 @@ impl Connection {
         commands: &[Command],
         timeout: Duration,
     ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
-        if self.asking {
-            return Box::pin(self.send_all_asking(commands, timeout)).await;
-        }
+        let with_asking: Vec<_>;
+        let commands = if self.asking {
+            with_asking = commands.iter().flat_map(|command| [Command::new("ASKING"), command.clone()]).collect();
+            &with_asking
+        } else {
+            commands
+        };
         let answers = self.link.send_all(commands, timeout).await;
         self.judge(answers.as_ref().err(), timeout);
-        Ok(answers?.into_iter().map(|answer| self.extract(answer, timeout)).collect())
-    }
-
-    async fn send_all_asking(
-        &self,
-        commands: &[Command],
-        timeout: Duration,
-    ) -> Result<Vec<Result<Value, RedisError>>, RedisError> {
-        let asking: Vec<_> = commands.iter().flat_map(|command| [Command::new("ASKING"), command.clone()]).collect();
-        let answers = self.link.send_all(&asking, timeout).await;
-        self.judge(answers.as_ref().err(), timeout);
-        let mut answers = answers?.into_iter().map(|answer| self.extract(answer, timeout));
-        let mut pairs = Vec::with_capacity(commands.len());
-        while let (Some(asked), Some(answer)) = (answers.next(), answers.next()) {
+        let extract = |answer: Value| answer.extract_error().inspect_err(|error| self.judge(Some(error), timeout));
+        let mut answers = answers?.into_iter().map(extract);
+        if self.asking {
             // If `ASKING` was refused, the second answer only says which node to ask.
-            pairs.push(asked.and(answer));
+            return Ok(from_fn(|| Some(answers.next()?.and(answers.next()?))).collect());
         }
-        Ok(pairs)
-    }
-
-    fn extract(&self, answer: Value, timeout: Duration) -> Result<Value, RedisError> {
-        answer.extract_error().inspect_err(|error| self.judge(Some(error), timeout))
+        Ok(answers.collect())
     }
 
     /// Decides after each command whether the connection is still good. A connection that has been silent for long may be dead, though the
