@@ -12,10 +12,7 @@ use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
 use crate::stores::redis::protocol::scripts::{self, Eval, RAISE, RELEASE, Script, Source};
-use crate::stores::redis::protocol::value::Name;
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
-
-type Answers = Result<Vec<Result<Value, RedisError>>, RedisError>;
 
 impl Connection {
     /// Releases a lock behind all that was sent over this connection before.
@@ -63,40 +60,36 @@ impl Connection {
         if let [lock] = locks {
             return vec![self.run(script(lock), &since(begin, lock)).await];
         }
-        let (timeout, names) = (timeout_of(locks), self.names(locks));
-        let left = || left(timeout, begin);
-        let commands = |by_hash: bool| {
-            let command = |(name, lock): (&Name<'_>, _)| {
-                let script = script(lock);
-                let eval = if by_hash { script.source.by_hash() } else { script.source.by_text() };
-                self.in_batch(script.command(eval, name, lock, &self.endpoint.identity), &script.source, lock, false)
-            };
-            names.iter().zip(locks).map(command).collect::<Vec<_>>()
+        let left = || left(timeout_of(locks), begin);
+        let command = |lock: &Lock<'_>, eval: fn(&Source) -> Eval<'_>| {
+            let (script, name) = (script(lock), self.endpoint.name(lock.key));
+            let command = script.command(eval(&script.source), &name, lock, &self.endpoint.identity);
+            self.in_batch(command, &script.source, lock, false)
         };
-        let mut answers = self.send_all(&commands(true), left()).await;
-        if answers.as_ref().is_ok_and(|answers| answers.iter().any(|answer| answer.as_ref().is_err_and(is_noscript))) {
-            // A batch may have answered for some, and a second release would find nothing.
-            answers = self.repeat_by_text(answers, commands(false), left()).await;
-        }
-        match answers {
+        let answers = async {
+            let commands: Vec<_> = locks.iter().map(|lock| command(lock, Source::by_hash)).collect();
+            let mut answers = self.send_all(&commands, left()).await?;
+            // Only those are repeated whose script the server didn't know. A batch may have answered for some, and a second release would
+            // find nothing.
+            let (missing, commands): (Vec<_>, Vec<_>) = answers
+                .iter_mut()
+                .zip(locks)
+                .filter(|(answer, _)| answer.as_ref().is_err_and(is_noscript))
+                .map(|(answer, lock)| (answer, command(lock, Source::by_text)))
+                .unzip();
+            if !missing.is_empty() {
+                for (answer, again) in missing.into_iter().zip(self.send_all(&commands, left()).await?) {
+                    *answer = again;
+                }
+            }
+            Ok(answers)
+        };
+        match answers.await {
             Ok(answers) => {
                 answers.into_iter().zip(locks).map(|(answer, lock)| self.judge_one(answer, script(lock))).collect()
             }
             Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
-    }
-
-    /// Sends those commands again whose script the server didn't know.
-    async fn repeat_by_text(&self, answers: Answers, commands: Vec<Command>, timeout: Duration) -> Answers {
-        let (mut answers, is_missing) = (answers?, |answer: &Result<_, _>| answer.as_ref().is_err_and(is_noscript));
-        let missing: Vec<_> =
-            commands.into_iter().zip(&answers).filter(|(_, answer)| is_missing(answer)).map(|pair| pair.0).collect();
-        for (answer, again) in
-            answers.iter_mut().filter(|answer| is_missing(answer)).zip(self.send_all(&missing, timeout).await?)
-        {
-            *answer = again;
-        }
-        Ok(answers)
     }
 
     /// The number that a script has answered. If the name holds something that is no lock, this is 0.
