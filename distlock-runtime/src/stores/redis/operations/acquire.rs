@@ -1,6 +1,5 @@
 //! The requests that acquire locks, and what a server answers.
 
-use std::borrow::Cow;
 use std::slice::from_ref;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use super::eval::too_few;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
+use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
@@ -96,10 +96,7 @@ impl Connection {
             Ask::First | Ask::Again => &ACQUIRE,
         };
         let answer = self.ask(script, lock).await?;
-        match long_result(&answer) {
-            Some(bytes) => self.replay(from_ref(lock), bytes, ask).await,
-            None => self.reply(&answer, lock.fenced),
-        }
+        self.reply(&answer, from_ref(lock), ask).await
     }
 
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
@@ -111,9 +108,37 @@ impl Connection {
             if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
         };
         let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;
-        match long_result(&answer) {
-            Some(bytes) => self.replay(locks, bytes, Ask::Again).await,
-            None => self.reply(&answer, first.fenced),
+        self.reply(&answer, locks, Ask::Again).await
+    }
+
+    /// Reads what a script answers that acquires locks.
+    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+        match elements(answer) {
+            [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
+            [Answer::Int(1), token, Answer::Int(others)] => {
+                let fencing_token = if locks.first().is_some_and(|lock| lock.fenced) {
+                    Some(
+                        self.text(token)?
+                            .parse()
+                            .ok()
+                            .and_then(FencingToken::new)
+                            .ok_or_else(|| self.unexpected(token))?,
+                    )
+                } else {
+                    None
+                };
+                Ok(Reply::Granted(Grant { fencing_token, contended: *others > 0 }))
+            }
+            // A script answers with the length in place of a long result.
+            [Answer::Int(2), Answer::Int(bytes @ 0..), _] => {
+                self.replay(locks, usize::try_from(*bytes).unwrap_or(usize::MAX), ask).await
+            }
+            [Answer::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
+            [Answer::Int(0), holder, remaining, Answer::Int(index), Answer::Int(first)] => {
+                let index = usize::try_from(*index).unwrap_or_default();
+                self.refused(&self.text(holder)?, remaining, index, *first == 1)
+            }
+            _ => Err(self.unexpected(answer)),
         }
     }
 
@@ -128,29 +153,6 @@ impl Connection {
         })
     }
 
-    /// Reads what a script answers that acquires locks.
-    fn reply(&self, answer: &Answer, fenced: bool) -> Result<Reply, StoreError> {
-        let parts = if let Answer::Array(parts) = answer { parts.as_slice() } else { &[] };
-        match parts {
-            [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
-            [Answer::Int(1), token, Answer::Int(others)] => {
-                let fencing_token = if fenced { Some(self.fencing_token(token)?) } else { None };
-                Ok(Reply::Granted(Grant { fencing_token, contended: *others > 0 }))
-            }
-            [Answer::Int(2), result, _] => Ok(Reply::Done(self.text(result)?)),
-            [Answer::Int(0), holder, remaining, Answer::Int(index), Answer::Int(first)] => {
-                let index = usize::try_from(*index).unwrap_or_default();
-                self.refused(&self.text(holder)?, remaining, index, *first == 1)
-            }
-            _ => Err(self.unexpected(answer)),
-        }
-    }
-
-    fn fencing_token(&self, answer: &Answer) -> Result<FencingToken, StoreError> {
-        let token = self.text(answer)?.parse().ok().and_then(FencingToken::new);
-        token.ok_or_else(|| self.unexpected(answer))
-    }
-
     /// Somebody else holds the lock at this place, or it is no lock.
     fn refused(&self, holder: &str, remaining: &Answer, index: usize, is_first: bool) -> Result<Reply, StoreError> {
         let remaining = match remaining {
@@ -158,29 +160,15 @@ impl Connection {
                 return Err(StoreError::foreign("a value that is not a string").at(index));
             }
             Answer::Int(-1) => {
-                let found = format!("the string `{}` without an expiry", shortened(holder));
+                let dots = if holder.chars().count() > 40 { ".." } else { "" };
+                let found = format!("the string `{holder:.40}{dots}` without an expiry");
                 return Err(StoreError::foreign(found).at(index));
             }
-            // It expired between the two questions.
-            Answer::Int(-2) => Duration::ZERO,
+            // With -2, it expired between the two questions.
             Answer::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
             other => return Err(self.unexpected(other)),
         };
         let refusal = Refusal { index, holder: owner(holder), remaining, unsettled: false };
         Ok(Reply::Refused { refusal, ahead: is_first.then_some(0) })
-    }
-}
-
-/// The length of the saved result, if a script has answered with that in place of the result.
-fn long_result(answer: &Answer) -> Option<usize> {
-    let Answer::Array(parts) = answer else { return None };
-    let [Answer::Int(2), Answer::Int(bytes), _] = parts.as_slice() else { return None };
-    usize::try_from(*bytes).ok()
-}
-
-fn shortened(value: &str) -> Cow<'_, str> {
-    match value.char_indices().nth(40) {
-        Some((end, _)) => Cow::Owned(format!("{}..", value.get(..end).unwrap_or_default())),
-        None => Cow::Borrowed(value),
     }
 }
