@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use redis::{RedisError, Value as Answer};
+use redis::Value as Answer;
 
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
@@ -34,18 +34,15 @@ impl Connection {
             set.arg("IFEQ").value(lock).arg("PX").number(millis(lock.ttl))
         };
         let renewals: Vec<_> = locks.iter().map(renew).collect();
-        match self.send_all(&renewals, left(timeout_of(locks), begin)).await {
-            Ok(answers) => answers.into_iter().map(|answer| self.was_set(answer)).collect(),
-            Err(error) => vec![Err(self.explain(error)); locks.len()],
-        }
-    }
-
-    fn was_set(&self, answer: Result<Answer, RedisError>) -> Result<i64, StoreError> {
-        match answer {
+        let was_set = |answer| match answer {
             Ok(Answer::Okay) => Ok(1),
             Ok(Answer::Nil) => Ok(0),
             Ok(other) => Err(self.unexpected(&other)),
             Err(error) => Err(self.explain(error)),
+        };
+        match self.send_all(&renewals, left(timeout_of(locks), begin)).await {
+            Ok(answers) => answers.into_iter().map(was_set).collect(),
+            Err(error) => vec![Err(self.explain(error)); locks.len()],
         }
     }
 }

@@ -37,25 +37,23 @@ impl Connection {
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
         let command = |eval: Eval<'_>| renew_all(eval, |key| self.endpoint.name(key), locks);
         let left = left(timeout_of(locks), begin);
-        match self.call(&RENEW_ALL, command, left).await {
-            Ok(Value::Array(lost)) => {
-                let mut answers = vec![Ok(1); locks.len()];
-                for pair in lost.chunks(2) {
-                    let [Value::Int(index), why] = pair else {
-                        return vec![Err(self.unexpected(&Value::Array(lost))); locks.len()];
-                    };
-                    let answer = usize::try_from(*index).ok().and_then(|index| answers.get_mut(index));
-                    let Some(answer) = answer else {
-                        return vec![Err(self.unexpected(&Value::Array(lost))); locks.len()];
-                    };
-                    *answer = self.number(why);
-                }
-                answers
-            }
-            Ok(other) => vec![Err(self.unexpected(&other)); locks.len()],
+        let answers = match self.call(&RENEW_ALL, command, left).await {
+            Ok(lost) => self.renewed_except(&lost, locks.len()).ok_or_else(|| self.unexpected(&lost)),
             // The server may refuse the command because of one lock, or because there are so many.
-            Err(error) if !error.is_transient() => self.run_all(renewal, locks, begin).await,
-            Err(error) => vec![Err(error); locks.len()],
+            Err(error) if !error.is_transient() => return self.run_all(renewal, locks, begin).await,
+            Err(error) => Err(error),
+        };
+        answers.unwrap_or_else(|error| vec![Err(error); locks.len()])
+    }
+
+    /// Reads the answer of `RENEW_ALL`. Returns `None` if it is malformed.
+    fn renewed_except(&self, lost: &Value, locks: usize) -> Option<Answers> {
+        let Value::Array(lost) = lost else { return None };
+        let mut answers = vec![Ok(1); locks];
+        for pair in lost.chunks(2) {
+            let [Value::Int(index), why] = pair else { return None };
+            *answers.get_mut(usize::try_from(*index).ok()?)? = self.number(why);
         }
+        Some(answers)
     }
 }
