@@ -29,11 +29,12 @@ use crate::stores::wait::waiters::Reply;
 use crate::stores::wait::wakeups::Wakeups;
 
 /// One server.
+#[derive(Clone)]
 pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
     connect_timeout: Duration,
-    is_checked: AtomicBool,
-    tried_to_publish: AtomicBool,
+    is_checked: Arc<AtomicBool>,
+    tried_to_publish: Arc<AtomicBool>,
     /// Set if replicas must confirm a lock.
     replicas: Option<Arc<Replicas>>,
     /// Whether `ASKING` goes before each command.
@@ -54,8 +55,8 @@ impl Server {
         Server {
             pool: Pool::new(connector),
             connect_timeout: setup.dialer.timeout,
-            is_checked: AtomicBool::new(false),
-            tried_to_publish: AtomicBool::new(false),
+            is_checked: Arc::default(),
+            tried_to_publish: Arc::default(),
             replicas,
             asking: false,
         }
@@ -63,22 +64,11 @@ impl Server {
 
     /// The same node of a cluster, for a slot that another node is moving to it.
     pub(crate) fn asking(&self) -> Server {
-        Server {
-            pool: self.pool.clone(),
-            connect_timeout: self.connect_timeout,
-            is_checked: AtomicBool::new(true),
-            tried_to_publish: AtomicBool::new(true),
-            replicas: self.replicas.clone(),
-            asking: true,
-        }
+        Server { asking: true, ..self.clone() }
     }
 
     pub(crate) fn address(&self) -> &str {
         &self.pool.connector.endpoint.address
-    }
-
-    pub(crate) async fn connect_within(&self, timeout: Duration) -> Result<(), StoreError> {
-        self.pool.get(timeout).await.map(drop)
     }
 
     pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
@@ -108,7 +98,7 @@ impl Server {
     ) -> Result<Reply, StoreError> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
         let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout));
-        self.connect_within(timeout).await?;
+        self.pool.get(timeout).await?;
         let ready = replicas.connect(left(timeout, begin)).await?;
         let reply = self.ask(locks, ask, over).await?;
         if let (Reply::Done(_), Some(asked)) = (&reply, locks.iter().find(|lock| lock.idempotent)) {

@@ -35,7 +35,7 @@ pub(super) async fn acquire(
 ) -> Result<Reply, StoreError> {
     if !ready {
         // Connecting may take as long as a command.
-        node.server.connect_within(timeout_of(&requests)).await.inspect_err(|error| node.fails(error))?;
+        node.server.pool.get(timeout_of(&requests)).await.inspect_err(|error| node.fails(error))?;
     }
     if !all_go(&requests, place, Attempt::asks) {
         return Err(StoreError::transient("the attempt was over before there was a connection"));
@@ -57,7 +57,7 @@ pub(super) async fn acquire(
 
 /// Whether an acquire may be sent once more, after its connection turned out to be closed.
 async fn may_repeat(place: usize, node: &Arc<Node>, requests: &[Request]) -> bool {
-    let connected = Box::pin(node.server.connect_within(timeout_of(requests))).await;
+    let connected = Box::pin(node.server.pool.get(timeout_of(requests))).await;
     connected.is_ok() && all_go(requests, place, Attempt::asks_again)
 }
 
