@@ -6,7 +6,6 @@
 //! This is no store that wraps a store: the node that has granted a lock must be asked, and only the code that follows the redirects of a
 //! cluster knows that node.
 
-use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use redis::{RedisError, Value};
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::scripts::{KEEP, Script, millis, renewal};
+use crate::stores::redis::protocol::scripts::{Script, millis};
 use crate::stores::redis::transport::ack_batch::Renewal;
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 use crate::stores::redis::transport::pool::Pool;
@@ -43,17 +42,8 @@ impl Replicas {
         Ok(Ready { connection, sent: Time::now() })
     }
 
-    /// Returns once enough replicas have the locks.
-    pub(crate) async fn confirm(&self, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
-        self.confirm_by(renewal, ready, locks).await
-    }
-
-    /// Returns once enough replicas have the saved result of this key.
-    pub(crate) async fn confirm_result(&self, ready: &Ready, lock: &Lock<'_>) -> Result<(), StoreError> {
-        self.confirm_by(|_| &KEEP, ready, from_ref(lock)).await
-    }
-
-    async fn confirm_by(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+    /// Returns once enough replicas have what `write` writes again: the locks, or a saved result.
+    pub(crate) async fn confirm(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
         let left = || left(timeout_of(locks), ready.sent);
         match self.ask(write, &ready.connection, locks, left()).await {
             // The server may have closed an idle connection.
@@ -107,7 +97,12 @@ impl Replicas {
         };
         let enough = match answers.pop().unwrap_or(Ok(Value::Nil)).map_err(|error| connection.explain(error)) {
             Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
-            Ok(Value::Int(count)) => Err(StoreError::transient(self.too_few(count, patience, connection.address()))),
+            Ok(Value::Int(count)) => {
+                let (address, needed, millis) = (connection.address(), self.count, patience.as_millis());
+                Err(StoreError::transient(format!(
+                    "{count} of {needed} replicas of {address} confirmed the lock within {millis}ms, so it does not count"
+                )))
+            }
             Ok(other) => Err(connection.unexpected(&other)),
             Err(error) => Err(error),
         };
@@ -119,13 +114,6 @@ impl Replicas {
             }
         }
         enough
-    }
-
-    fn too_few(&self, confirmed: i64, patience: Duration, address: &str) -> String {
-        let (count, millis) = (self.count, patience.as_millis());
-        format!(
-            "{confirmed} of {count} replicas of {address} confirmed the lock within {millis}ms, so it does not count"
-        )
     }
 
     fn silent(&self, connection: &Connection, patience: Duration) -> StoreError {

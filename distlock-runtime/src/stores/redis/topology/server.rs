@@ -19,7 +19,7 @@ use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, 
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
-use crate::stores::redis::protocol::scripts::{MINT, RELEASE, Script};
+use crate::stores::redis::protocol::scripts::{KEEP, MINT, RELEASE, Script, renewal};
 use crate::stores::redis::protocol::value::Value as OurValue;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
@@ -110,7 +110,7 @@ impl Server {
             };
         }
         let Reply::Granted(_) = reply else { return Ok(reply) };
-        let Err(unconfirmed) = replicas.confirm(&ready, locks).await else { return Ok(reply) };
+        let Err(unconfirmed) = replicas.confirm(renewal, &ready, locks).await else { return Ok(reply) };
         if ask != Ask::Wait && locks.iter().all(|lock| lock.waits) {
             // The caller has waited for each of these locks, and holds them already. It releases them itself.
             return Err(unconfirmed.nothing_done());
@@ -127,7 +127,7 @@ impl Server {
 
     /// Returns once enough replicas have a saved result that was just read. Says whether it's still there: its time may have ended since.
     async fn confirm_result(&self, replicas: &Replicas, ready: &Ready, lock: &Lock<'_>) -> Result<bool, StoreError> {
-        let unconfirmed = match replicas.confirm_result(ready, lock).await {
+        let unconfirmed = match replicas.confirm(|_| &KEEP, ready, from_ref(lock)).await {
             Ok(()) => return Ok(true),
             // The time for an answer is over.
             Err(silent) if silent.is_unanswered() => return Err(silent),
@@ -177,7 +177,7 @@ impl Server {
         let ready = replicas.connect(lock.timeout).await?;
         let answer = self.renew_unconfirmed(from_ref(lock)).await.pop().unwrap_or_else(too_few)?;
         if answer > 0 {
-            replicas.confirm_result(&ready, lock).await?;
+            replicas.confirm(|_| &KEEP, &ready, from_ref(lock)).await?;
         }
         Ok(answer)
     }
@@ -198,7 +198,7 @@ impl Server {
         let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
         let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            replicas.confirm(&replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
+            replicas.confirm(renewal, &replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
         }
         Ok(token)
     }
