@@ -20,20 +20,32 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         _ if error.is_connection_dropped() => StoreError::interrupted(text),
         ErrorKind::Io | ErrorKind::Parse | ErrorKind::UnexpectedReturnType => StoreError::unanswered(text),
         _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
-        ErrorKind::Server(kind) => server(kind, &error, text),
-        ErrorKind::Extension => extension(&error, text),
+        // In a cluster, the redirects are followed before anybody sees this.
+        ErrorKind::Server(ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved) => {
+            StoreError::permanent(text)
+        }
+        // The script may have written something before it met the key.
+        ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
+        // Our own mistakes come back as "ERR". This one is the server's.
+        ErrorKind::Server(ServerErrorKind::ResponseError) if !mentions(&error, "max number of clients") => {
+            StoreError::permanent(text)
+        }
+        ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
+            "`{}` holds no fencing token, or one more than a day ahead of the server's clock; if that clock is right, \
+             delete the key",
+            error.detail().unwrap_or_default()
+        )),
+        _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => StoreError::permanent(text),
+        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the server, not about our request.
+        ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
         _ => StoreError::permanent(text),
     };
     // The source would show what the text leaves out.
-    if quotes_request(&error) { explained } else { explained.with_source(error) }
+    if mentions(&error, QUOTED) { explained } else { explained.with_source(error) }
 }
 
 /// A server that doesn't know a command quotes its arguments behind these words. If the command is `HELLO`, that is the password.
 const QUOTED: &str = ", with args beginning with";
-
-fn quotes_request(error: &RedisError) -> bool {
-    mentions(error, QUOTED)
-}
 
 /// What the server says, without the part of the request that it quotes.
 fn said(error: &RedisError) -> Option<&str> {
@@ -106,33 +118,6 @@ pub(crate) fn spoils_connection(error: &RedisError) -> bool {
 /// Whether the server says that it is no primary.
 pub(crate) fn is_demoted(error: &RedisError) -> bool {
     matches!(error.kind(), ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown))
-}
-
-fn server(kind: ServerErrorKind, error: &RedisError, text: String) -> StoreError {
-    match kind {
-        // In a cluster, the redirects are followed before anybody sees this.
-        ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved => StoreError::permanent(text),
-        // The script may have written something before it met the key.
-        _ if is_non_local(error) => StoreError::unanswered(text),
-        // Our own mistakes come back as "ERR". This one is the server's.
-        ServerErrorKind::ResponseError if !mentions(error, "max number of clients") => StoreError::permanent(text),
-        _ => StoreError::transient(text),
-    }
-}
-
-fn extension(error: &RedisError, text: String) -> StoreError {
-    match error.code() {
-        Some("NOFENCE") => {
-            let key = error.detail().unwrap_or_default();
-            StoreError::permanent(format!(
-                "`{key}` holds no fencing token, or one more than a day ahead of the server's clock; if that clock is right, \
-                 delete the key"
-            ))
-        }
-        Some("WRONGPASS" | "NOAUTH" | "DENIED") => StoreError::permanent(text),
-        // BUSY, MISCONF, OOM, NOREPLICAS and what later versions may add: they are about the server, not about our request.
-        _ => StoreError::transient(text),
-    }
 }
 
 fn describe(error: &RedisError, address: &str) -> String {
