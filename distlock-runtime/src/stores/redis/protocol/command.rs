@@ -1,6 +1,6 @@
 //! Commands in the protocol of Redis.
 
-use redis::{Cmd, Value, parse_redis_value};
+use redis::Cmd;
 
 /// A command for a server.
 ///
@@ -38,6 +38,11 @@ impl<'a> Iterator for Arguments<'a> {
         self.0 = rest;
         Some(first)
     }
+}
+
+/// An argument without its length and its line ends.
+fn content(argument: &[u8]) -> Option<&[u8]> {
+    argument.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_suffix(b"\r\n")
 }
 
 /// How many digits a text begins with, and their value.
@@ -88,7 +93,7 @@ impl Command {
     /// The number of keys of a command that runs a script, and its keys followed by the other arguments.
     pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
         let mut arguments = Arguments(&self.text);
-        let count = arguments.nth(2).and_then(|count| count.split(|byte| *byte == b'\n').nth(1));
+        let count = arguments.nth(2).and_then(content);
         (decimal(count.unwrap_or_default()).1, arguments)
     }
 
@@ -100,14 +105,9 @@ impl Command {
 
     /// The same command for the `redis` crate.
     pub(crate) fn for_redis(&self) -> Cmd {
-        let (mut text, mut command) = (Vec::new(), Cmd::new());
-        self.write_to(&mut text);
-        if let Ok(Value::Array(arguments)) = parse_redis_value(&text) {
-            for argument in arguments {
-                if let Value::BulkString(argument) = argument {
-                    command.arg(argument);
-                }
-            }
+        let mut command = Cmd::new();
+        for argument in Arguments(&self.text) {
+            command.arg(content(argument));
         }
         command
     }
