@@ -13,7 +13,7 @@ use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
 use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
-use crate::stores::redis::protocol::value::{Name, Value, owner};
+use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
 use crate::stores::wait::waiters::Reply;
 
@@ -73,7 +73,7 @@ impl Connection {
         match answers.map_err(|error| self.explain(error).nothing_done())?.as_slice() {
             [found, remaining] => {
                 let found = self.text(found)?;
-                if Value(lock).is_found_in(&found) {
+                if is_value_of(lock, &found) {
                     // An earlier request has set it. Its lease has to start again.
                     let lock = since(begin, lock);
                     if self.link.capabilities.has_scripts {

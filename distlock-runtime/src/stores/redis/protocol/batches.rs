@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use super::command::BatchScript;
 use super::scripts::{ACQUIRE, ACQUIRE_ALL, RELEASE, SHARE, Source};
-use super::value::Value;
+use super::value::has_sign;
 use crate::store::Lock;
 
 type Lazy = LazyLock<BatchScript>;
@@ -53,7 +53,7 @@ pub(crate) fn of(script: &'static Source, lock: &Lock<'_>, is_only: bool) -> Opt
         Some(&RELEASING_SHARES).filter(|_| lock.save.is_none())
     } else if is(&RELEASE.source) {
         // One lock without a result comes here only because others wait.
-        Some(&RELEASING).filter(|_| Value(lock).has_sign() && (lock.save.is_some() || !is_only))
+        Some(&RELEASING).filter(|_| has_sign(lock) && (lock.save.is_some() || !is_only))
     } else if is(&ACQUIRE.source) {
         // A caller that has asked before may have a reservation to use up.
         Some(&ACQUIRING).filter(|_| is_plain && lock.idempotent && !lock.asked_before)

@@ -11,25 +11,19 @@ use crate::store::{Holder, Lock, LockMode};
 ///
 /// If the lock is exclusive and wasn't acquired in the queue, a slash follows. The scripts add a `+` to such a value while others wait. So its
 /// holder sees whether it has to look for a queue when it releases the lock.
-#[derive(Clone, Copy)]
-pub(crate) struct Value<'a>(pub(crate) &'a Lock<'a>);
+fn parts<'a>(lock: &Lock<'a>, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
+    let (dashes, time) = if lock.asked_at == 0 { ("", "") } else { ("--", digits.format(lock.asked_at)) };
+    [lock.token, dashes, time, "/", lock.owner, if has_sign(lock) { "/" } else { "" }]
+}
 
-impl Value<'_> {
-    /// Whether the value says if others wait.
-    pub(crate) fn has_sign(self) -> bool {
-        self.0.mode == LockMode::Exclusive && !self.0.waits
-    }
+/// Whether the value of a lock says if others wait.
+pub(crate) fn has_sign(lock: &Lock<'_>) -> bool {
+    lock.mode == LockMode::Exclusive && !lock.waits
+}
 
-    fn parts<'a>(&'a self, digits: &'a mut itoa::Buffer) -> [&'a str; 6] {
-        let Lock { token, owner, asked_at, .. } = *self.0;
-        let (dashes, time) = if asked_at == 0 { ("", "") } else { ("--", digits.format(asked_at)) };
-        [token, dashes, time, "/", owner, if self.has_sign() { "/" } else { "" }]
-    }
-
-    /// Whether this is what was found in Redis, or the beginning of it.
-    pub(crate) fn is_found_in(self, text: &str) -> bool {
-        text.strip_prefix(self.0.token).is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
-    }
+/// Whether what was found in Redis is the value of this lock, or the beginning of it.
+pub(crate) fn is_value_of(lock: &Lock<'_>, found: &str) -> bool {
+    found.strip_prefix(lock.token).is_some_and(|rest| rest.starts_with('/') || rest.starts_with("--"))
 }
 
 /// The name of a lock in Redis: `<prefix>{<key>}`. The text between the braces decides on the cluster slot, also for the lock's helper keys.
@@ -47,7 +41,7 @@ impl Command {
 
     /// Adds the value of a lock.
     pub(crate) fn value(self, lock: &Lock<'_>) -> Command {
-        self.joined(&Value(lock).parts(&mut itoa::Buffer::new()))
+        self.joined(&parts(lock, &mut itoa::Buffer::new()))
     }
 }
 
@@ -81,7 +75,7 @@ pub(crate) fn token(head: &str) -> &str {
 mod tests {
     use std::time::Duration;
 
-    use super::{Value, holder, owner};
+    use super::{holder, is_value_of, owner, parts};
     use crate::store::{Lock, LockMode};
 
     const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
@@ -100,7 +94,7 @@ mod tests {
     #[test]
     fn only_an_exclusive_lock_whose_caller_does_not_wait_has_a_slash_at_its_end() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
-        let value = |lock: Lock<'_>| Value(&lock).parts(&mut itoa::Buffer::new()).concat();
+        let value = |lock: Lock<'_>| parts(&lock, &mut itoa::Buffer::new()).concat();
         assert_eq!(value(lock), format!("{TOKEN}/test/"));
         assert_eq!(value(Lock { waits: true, ..lock }), format!("{TOKEN}/test"));
         assert_eq!(value(Lock { asked_at: 17, ..lock }), format!("{TOKEN}--17/test/"));
@@ -122,7 +116,7 @@ mod tests {
     #[test]
     fn a_value_is_recognised_by_its_token() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
-        assert!(Value(&lock).is_found_in(&format!("{TOKEN}/test/+")));
-        assert!(!Value(&lock).is_found_in(&format!("{TOKEN}.2/test/")), "this is another attempt's");
+        assert!(is_value_of(&lock, &format!("{TOKEN}/test/+")));
+        assert!(!is_value_of(&lock, &format!("{TOKEN}.2/test/")), "this is another attempt's");
     }
 }

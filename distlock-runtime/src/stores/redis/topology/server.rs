@@ -20,7 +20,7 @@ use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
 use crate::stores::redis::protocol::scripts::{KEEP, MINT, RELEASE, Script, renewal};
-use crate::stores::redis::protocol::value::Value as OurValue;
+use crate::stores::redis::protocol::value::has_sign;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
 use crate::stores::redis::transport::pool::Pool;
@@ -353,7 +353,7 @@ impl Servers for Server {
             };
         }
         let mut answer = Ok(0);
-        if OurValue(lock).has_sign() && lock.save.is_none() {
+        if has_sign(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
             answer = connection.free_unwaited(&since(begin, lock)).await;
             if answer.as_ref().is_ok_and(|freed| *freed == 1 || !connection.link.capabilities.has_scripts) {
