@@ -15,7 +15,7 @@ use super::pace::{BATCH_THRESHOLD, Pace};
 use super::wakeups::{Wakeup, Wakeups};
 use crate::clock::Time;
 use crate::gauge::Gauge;
-use crate::store::{Lock, OnWaitEvent, Refusal, StoreError, WaitEvent};
+use crate::store::{Lock, OnWaitEvent, OwnedLock, Refusal, StoreError, WaitEvent};
 use crate::sync::Mutex;
 
 const BATCH: usize = 500;
@@ -52,9 +52,7 @@ pub(crate) struct Heartbeats {
 }
 
 struct Idle {
-    /// Key, token and owner.
-    names: [Box<str>; 3],
-    lock: Lock<'static>,
+    lock: OwnedLock,
     pace: Pace,
     state: Mutex<State>,
 }
@@ -80,8 +78,7 @@ impl Heartbeats {
         report: OnWaitEvent<'_>,
     ) {
         let idle = Arc::new(Idle {
-            names: [lock.key, lock.token, lock.owner].map(Box::from),
-            lock: Lock { key: "", token: "", owner: "", save: None, ..*lock },
+            lock: OwnedLock::new(&Lock { save: None, ..*lock }),
             pace,
             state: Mutex::new(State { polled: Time::now(), news: None }),
         });
@@ -110,7 +107,7 @@ impl Heartbeats {
             }
             sleep_until(tick).await;
             for idle in self.take_due() {
-                by_node.entry(store.node(idle.lock().key)).or_default().push(idle);
+                by_node.entry(store.node(idle.lock.get().key)).or_default().push(idle);
             }
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(self.round(store, due, wakeups).map(move |()| node));
@@ -141,7 +138,7 @@ impl Heartbeats {
     fn reschedule(&self, idle: &Arc<Idle>, obstacle: Option<Refusal>, extra: Duration, wakeups: &Wakeups) {
         let (now, pace) = (Time::now(), idle.pace);
         let stays = wakeups.len() > BATCH_THRESHOLD && now.saturating_since(idle.state.lock().polled) < LONGEST_SILENCE;
-        let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock().token) };
+        let Some(refusal) = obstacle.filter(|_| stays) else { return wakeups.wake(idle.lock.get().token) };
         let pause = pace.pause(wakeups.may_come(), now).max(extra.min(now.saturating_since(pace.moved) / 2));
         let pause = if refusal.remaining.is_zero() { pause } else { pace.before_expiry(pause, refusal.remaining) };
         idle.state.lock().news = Some((refusal, now));
@@ -160,8 +157,8 @@ impl Drop for WakeAllOnDrop<'_> {
 
 /// Tries twice, because a stall of this process fails the request in flight.
 async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration) -> Option<Refusals> {
-    let timeout = batch.iter().map(|idle| idle.lock.timeout).max()?;
-    let locks: Vec<_> = batch.iter().map(|idle| Lock { timeout, ..idle.lock() }).collect();
+    let timeout = batch.iter().map(|idle| idle.lock.get().timeout).max()?;
+    let locks: Vec<_> = batch.iter().map(|idle| Lock { timeout, ..idle.lock.get() }).collect();
     match store.send(&locks, extra).await {
         Ok(refusals) => Some(refusals),
         Err(_) => store.send(&locks, extra).await.ok(),
@@ -169,11 +166,6 @@ async fn send(store: &impl SendHeartbeats, batch: &[Arc<Idle>], extra: Duration)
 }
 
 impl Idle {
-    fn lock(&self) -> Lock<'_> {
-        let [key, token, owner] = &self.names;
-        Lock { key, token, owner, ..self.lock }
-    }
-
     fn take_news(&self) -> Option<Refusal> {
         let now = Time::now();
         let (refusal, at) = std::mem::replace(&mut *self.state.lock(), State { polled: now, news: None }).news?;
