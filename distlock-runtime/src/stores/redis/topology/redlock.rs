@@ -43,7 +43,7 @@ pub(crate) const MOST_SERVERS: usize = 64;
 
 /// Keeps locks on several independent servers.
 pub(crate) struct Redlock {
-    nodes: Arc<[Arc<Node>]>,
+    nodes: Vec<Arc<Node>>,
     placements: Placements,
     identity: Arc<Identity>,
 }
@@ -51,19 +51,20 @@ pub(crate) struct Redlock {
 impl fmt::Debug for Redlock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Redlock over ")?;
-        f.debug_list().entries(self.nodes.iter()).finish()
+        f.debug_list().entries(&self.nodes).finish()
     }
 }
 
 impl Redlock {
     pub(crate) fn new(servers: Vec<Server>, identity: Arc<Identity>) -> Redlock {
         let placements = Placements::new(servers.len());
-        Redlock { nodes: servers.into_iter().map(|server| Arc::new(Node::new(server))).collect(), placements, identity }
+        let nodes = servers.into_iter().enumerate().map(|(place, server)| Arc::new(Node::new(place, server))).collect();
+        Redlock { nodes, placements, identity }
     }
 
     /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
     async fn connect(&self) -> Result<(), StoreError> {
-        let mut round = Round::with_all(&self.nodes, |_| true, |_, node, _| ask::connect(node));
+        let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
         let mut count = Count::new(self.nodes.len());
         while count.verdict() != Verdict::Yes {
             match round.next().await {
@@ -78,8 +79,8 @@ impl Redlock {
 
     async fn ping(&self, lock: Lock<'_>) -> Result<(), StoreError> {
         let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
-        for (index, node) in self.nodes.iter().enumerate() {
-            pings.push(async move { (index, node.server.ping(&lock).await) });
+        for node in &self.nodes {
+            pings.push(async move { (node.place, node.server.ping(&lock).await) });
         }
         while let Some((node, answer)) = pings.next().await {
             count.add(node, answer.map(|()| true));
@@ -93,7 +94,7 @@ impl Redlock {
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
     async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
         let (requests, earlier) = Request::begin(&self.placements, locks);
-        let ask = |place, node, ready| ask::acquire(place, node, (requests.clone(), earlier.clone()), ready);
+        let ask = |node, ready| ask::acquire(node, (requests.clone(), earlier.clone()), ready);
         let mut round = Round::begin(&self.nodes, |_| true, ask);
         let mut attempts = Attempts::new(Count::new(self.nodes.len()));
         while attempts.count.verdict() == Verdict::Open {
@@ -109,7 +110,7 @@ impl Redlock {
             let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
             self.raise(&requests, &attempts.minted).await.map(grant)
         } else {
-            round.deferred.iter().for_each(|node| attempts.count.not_asked(*node));
+            round.deferred.iter().for_each(|node| attempts.count.not_asked(node.place));
             attempts.refusal(&self.nodes)
         };
         if let Ok(Acquired::Granted(grant)) = &outcome {
@@ -129,9 +130,9 @@ impl Redlock {
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
     async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         requests.iter().for_each(|request| request.attempt.close());
-        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.server.pool.is_ready());
-        let ask = |place, node, _| ask::release(place, node, requests.clone(), 0);
-        let mut round = Round::with_all(&self.nodes, |place| may_stand(requests, place) && is_ready(place), ask);
+        let ask = |node, _| ask::release(node, requests.clone(), 0);
+        let mut round =
+            Round::with_all(&self.nodes, |node| may_stand(requests, node) && node.server.pool.is_ready(), ask);
         round.send().await;
         while is_last && round.next().await.is_some() {}
     }
@@ -139,7 +140,7 @@ impl Redlock {
     /// Issues a fencing token for a lock that a majority still has.
     async fn mint(&self, lock: Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
         let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
-        let mut round = Round::with_all(&self.nodes, |_| true, |_, node, _| ask::mint(node, requests.clone()));
+        let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::mint(node, requests.clone()));
         let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
         while !count.is_decided()
             && let Some((node, answer)) = round.next().await
@@ -171,7 +172,7 @@ impl Redlock {
 
     async fn raise_to(&self, requests: &Arc<[Request]>, token: FencingToken) -> Result<bool, StoreError> {
         let mut count = Count::new(self.nodes.len());
-        let mut round = Round::begin(&self.nodes, |_| true, |_, node, _| ask::raise(node, requests.clone(), token));
+        let mut round = Round::begin(&self.nodes, |_| true, |node, _| ask::raise(node, requests.clone(), token));
         while count.verdict() == Verdict::Open {
             match round.next().await {
                 Some((node, answer)) => count.add(node, answer),
@@ -185,8 +186,8 @@ impl Redlock {
     /// Frees all values of the locks, wherever they may stand.
     async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let requests = Request::about(locks, |lock| self.placements.close(lock));
-        let ask = |place, node, _| ask::release(place, node, requests.clone(), locks.len());
-        let mut round = Round::begin(&self.nodes, |place| may_stand(&requests, place), ask);
+        let ask = |node, _| ask::release(node, requests.clone(), locks.len());
+        let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
         let released = |index: usize, held: Result<bool, StoreError>| {
             let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
             answer(index, held.map(|held| Released { held, settled }));
@@ -200,8 +201,8 @@ impl Redlock {
         let locks: &Vec<_> =
             &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
-        let ask = |place, node, _| ask::renew(place, node, requests.clone(), locks.len());
-        let mut round = Round::with_all(&self.nodes, |place| may_stand(&requests, place), ask);
+        let ask = |node, _| ask::renew(node, requests.clone(), locks.len());
+        let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
         let mut extended: Vec<Lock<'_>> = Vec::new();
         let renewed = |index: usize, held: Result<bool, StoreError>| {
             // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
@@ -223,13 +224,13 @@ impl Redlock {
         round: &mut Round<A, Vec<Result<bool, StoreError>>>,
         mut answer: impl FnMut(usize, Result<bool, StoreError>),
     ) where
-        A: Fn(usize, Arc<Node>, Ready) -> F,
+        A: Fn(Arc<Node>, Ready) -> F,
         F: Future<Output = Vec<Result<bool, StoreError>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
-        for place in (0..self.nodes.len()).filter(|place| !may_stand(requests, *place)) {
+        for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {
             let absent = vec![Ok(false); locks];
-            tally.add(place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
+            tally.add(node.place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
         }
         while !tally.is_over() {
             match round.next().await {
@@ -254,19 +255,14 @@ impl Redlock {
     /// back without their data. That is no vote for this renewal, but for the next one. Nobody waits for it.
     async fn set_missing(&self, locks: &[Lock<'_>]) {
         let requests = Request::about(locks, |lock| self.placements.holding(lock));
-        let is_missing = |place: usize| requests.iter().any(|request| request.attempt.lacks(place));
-        let is_ready = |place: usize| self.nodes.get(place).is_some_and(|node| node.is_ready());
-        let lacking: Vec<usize> =
-            (0..self.nodes.len()).filter(|place| is_missing(*place) && is_ready(*place)).collect();
-        if !lacking.is_empty() {
-            let ask = |place, node, _| ask::set_missing(place, node, requests.clone());
-            Round::with_all(&self.nodes, |place| lacking.contains(&place), ask).send().await;
-        }
+        let is_missing = |node: &Node| requests.iter().any(|request| request.attempt.lacks(node.place));
+        let ask = |node, _| ask::set_missing(node, requests.clone());
+        Round::with_all(&self.nodes, |node| is_missing(node) && node.is_ready(), ask).send().await;
     }
 }
 
-fn may_stand(requests: &[Request], place: usize) -> bool {
-    requests.iter().any(|request| request.attempt.may_stand(place))
+fn may_stand(requests: &[Request], node: &Node) -> bool {
+    requests.iter().any(|request| request.attempt.may_stand(node.place))
 }
 
 impl Store for Redlock {

@@ -28,11 +28,11 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<(), StoreError> {
 
 /// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script replaces them.
 pub(super) async fn acquire(
-    place: usize,
     node: Arc<Node>,
     (requests, earlier): (Requests, Arc<[Arc<Attempt>]>),
     ready: Ready,
 ) -> Result<Reply, StoreError> {
+    let place = node.place;
     if !ready {
         // Connecting may take as long as a command.
         node.server.pool.get(timeout_of(&requests)).await.inspect_err(|error| node.fails(error))?;
@@ -44,7 +44,7 @@ pub(super) async fn acquire(
     let probes: Vec<_> = earlier.iter().map(|attempt| attempt.probe(place)).collect();
     let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
     let mut answer = node.server.ask(&locks, if is_first { Ask::First } else { Ask::Again }, &mut None).await;
-    if answer.as_ref().is_err_and(StoreError::is_interrupted) && may_repeat(place, &node, &requests).await {
+    if answer.as_ref().is_err_and(StoreError::is_interrupted) && may_repeat(&node, &requests).await {
         answer = Box::pin(node.server.ask(&locks, Ask::Again, &mut None)).await;
     }
     question.answered(&answer);
@@ -56,9 +56,9 @@ pub(super) async fn acquire(
 }
 
 /// Whether an acquire may be sent once more, after its connection turned out to be closed.
-async fn may_repeat(place: usize, node: &Arc<Node>, requests: &[Request]) -> bool {
+async fn may_repeat(node: &Arc<Node>, requests: &[Request]) -> bool {
     let connected = Box::pin(node.server.pool.get(timeout_of(requests))).await;
-    connected.is_ok() && all_go(requests, place, Attempt::asks_again)
+    connected.is_ok() && all_go(requests, node.place, Attempt::asks_again)
 }
 
 /// Notes for all attempts that they are about to be sent. If one of them is over, none is sent: nobody would find what it sets.
@@ -79,16 +79,16 @@ fn was_asked(attempt: &Attempt, place: usize, answer: &Result<Reply, StoreError>
 }
 
 /// Sets those of the locks that certainly don't stand on the server. Each is set if the server has no other holder.
-pub(super) async fn set_missing(place: usize, node: Arc<Node>, requests: Requests) {
+pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
-        if !request.attempt.lacks(place) || !request.attempt.asks(place) {
+        if !request.attempt.lacks(node.place) || !request.attempt.asks(node.place) {
             return;
         }
         let question = node.ask(request.timeout);
         let lock = Lock { fenced: false, ..request.lock() };
         let answer = node.server.ask(&[lock], Ask::First, &mut None).await;
         question.answered(&answer);
-        was_asked(&request.attempt, place, &answer);
+        was_asked(&request.attempt, node.place, &answer);
     };
     join_all(requests.iter().map(set_one)).await;
 }
@@ -115,15 +115,12 @@ pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingTok
 }
 
 /// Frees those values that may stand on the server. Says for each lock whether it was held there.
-pub(super) async fn release(
-    place: usize,
-    node: Arc<Node>,
-    requests: Requests,
-    locks: usize,
-) -> Vec<Result<bool, StoreError>> {
+pub(super) async fn release(node: Arc<Node>, requests: Requests, locks: usize) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
-    let probes: Vec<_> =
-        requests.iter().map(|Request { attempt, .. }| attempt.may_stand(place).then(|| attempt.probe(place))).collect();
+    let probes: Vec<_> = requests
+        .iter()
+        .map(|Request { attempt, .. }| attempt.may_stand(node.place).then(|| attempt.probe(node.place)))
+        .collect();
     let standing: Vec<_> =
         requests.iter().zip(&probes).filter(|(_, probe)| probe.is_some()).map(|(one, _)| one.lock()).collect();
     let mut answers = node.server.run_all(&FREE, &standing).await.into_iter();
@@ -131,7 +128,7 @@ pub(super) async fn release(
         let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else { return Ok(false) };
         question.answered(&answer);
         match &answer {
-            Ok(1) => request.attempt.free(place),
+            Ok(1) => request.attempt.free(node.place),
             Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
@@ -141,14 +138,9 @@ pub(super) async fn release(
 }
 
 /// Starts the leases of all values again. Says for each lock whether the server still has it.
-pub(super) async fn renew(
-    place: usize,
-    node: Arc<Node>,
-    requests: Requests,
-    locks: usize,
-) -> Vec<Result<bool, StoreError>> {
+pub(super) async fn renew(node: Arc<Node>, requests: Requests, locks: usize) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
-    let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(place)).collect();
+    let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(node.place)).collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
     let answers = answers.into_iter().zip(probes).zip(requests.iter()).map(|((answer, probe), request)| {
         if answer.as_ref().is_err_and(StoreError::is_revoked) {

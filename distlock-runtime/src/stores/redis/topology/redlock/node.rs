@@ -21,6 +21,8 @@ const GRACE: Duration = Duration::from_secs(1);
 /// One of the servers.
 pub(super) struct Node {
     pub(super) server: Server,
+    /// Its place among the servers.
+    pub(super) place: usize,
     /// Each runtime has its own. A runtime that is blocked hears no answers, which says nothing about the server.
     pending: Mutex<Vec<Pending>>,
     /// When the server began to fail, in nanoseconds. 0 if it works.
@@ -41,8 +43,14 @@ struct Pending {
 }
 
 impl Node {
-    pub(super) fn new(server: Server) -> Node {
-        Node { server, pending: Mutex::default(), fails_since: AtomicU64::new(0), logged: AtomicBool::new(false) }
+    pub(super) fn new(place: usize, server: Server) -> Node {
+        Node {
+            server,
+            place,
+            pending: Mutex::default(),
+            fails_since: AtomicU64::new(0),
+            logged: AtomicBool::new(false),
+        }
     }
 
     /// Whether the server can probably answer at once. If there is no connection, this begins to open one, so that a server that comes back is

@@ -16,8 +16,8 @@ impl Redlock {
     /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
     pub(super) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
         let mut answers = FuturesUnordered::new();
-        for (index, node) in self.nodes.iter().enumerate() {
-            answers.push(async move { (index, node.server.inspect(script, lock).await) });
+        for node in &self.nodes {
+            answers.push(async move { (node.place, node.server.inspect(script, lock).await) });
         }
         let (mut count, mut copies, mut unknown) = (Count::new(self.nodes.len()), Vec::new(), self.nodes.len());
         while let Some((node, answer)) = answers.next().await {

@@ -15,12 +15,11 @@ use crate::store::Boxed;
 /// The caller polls the requests itself, because a task for each of them would cost more than the rest of an acquire. When the round is dropped,
 /// a task waits for the missing answers, so that each of them is noted.
 pub(super) struct Round<A, T: Send + 'static> {
-    nodes: Arc<[Arc<Node>]>,
     ask: A,
     /// Each answer comes with the place of its server. The futures are in boxes, because they are large and are moved around.
     pending: FuturesUnordered<Boxed<'static, (usize, T)>>,
     /// The servers that would keep the caller waiting. They are asked if the others can't decide.
-    pub(super) deferred: Vec<usize>,
+    pub(super) deferred: Vec<Arc<Node>>,
 }
 
 /// Whether the server has a connection already.
@@ -28,17 +27,17 @@ pub(super) type Ready = bool;
 
 impl<A, F, T: Send + 'static> Round<A, T>
 where
-    A: Fn(usize, Arc<Node>, Ready) -> F,
+    A: Fn(Arc<Node>, Ready) -> F,
     F: Future<Output = T> + Send + 'static,
 {
-    /// Asks the servers at `places` that can answer at once, or all of them if these are too few for a majority.
-    pub(super) fn begin(nodes: &Arc<[Arc<Node>]>, places: impl Fn(usize) -> bool, ask: A) -> Round<A, T> {
-        let mut round = Round { nodes: nodes.clone(), ask, pending: FuturesUnordered::new(), deferred: Vec::new() };
-        for (place, node) in nodes.iter().enumerate().filter(|(place, _)| places(*place)) {
+    /// Asks those of the `wanted` servers that can answer at once, or all of them if these are too few for a majority.
+    pub(super) fn begin(nodes: &[Arc<Node>], wanted: impl Fn(&Node) -> bool, ask: A) -> Round<A, T> {
+        let mut round = Round { ask, pending: FuturesUnordered::new(), deferred: Vec::new() };
+        for node in nodes.iter().filter(|node| wanted(node)).cloned() {
             if node.is_ready() {
-                round.ask_node(place, true);
+                round.ask_node(node, true);
             } else {
-                round.deferred.push(place);
+                round.deferred.push(node);
             }
         }
         if round.pending.len() <= nodes.len() / 2 {
@@ -47,10 +46,10 @@ where
         round
     }
 
-    /// Asks all servers at `places`.
-    pub(super) fn with_all(nodes: &Arc<[Arc<Node>]>, places: impl Fn(usize) -> bool, ask: A) -> Round<A, T> {
-        let deferred = (0..nodes.len()).filter(|place| places(*place)).collect();
-        let mut round = Round { nodes: nodes.clone(), ask, pending: FuturesUnordered::new(), deferred };
+    /// Asks all `wanted` servers.
+    pub(super) fn with_all(nodes: &[Arc<Node>], wanted: impl Fn(&Node) -> bool, ask: A) -> Round<A, T> {
+        let deferred = nodes.iter().filter(|node| wanted(node)).cloned().collect();
+        let mut round = Round { ask, pending: FuturesUnordered::new(), deferred };
         round.ask_deferred();
         round
     }
@@ -58,17 +57,15 @@ where
     /// Asks the servers that were deferred. Says whether there were any.
     pub(super) fn ask_deferred(&mut self) -> bool {
         let any = !self.deferred.is_empty();
-        for place in std::mem::take(&mut self.deferred) {
-            self.ask_node(place, false);
+        for node in std::mem::take(&mut self.deferred) {
+            self.ask_node(node, false);
         }
         any
     }
 
-    fn ask_node(&mut self, place: usize, ready: Ready) {
-        if let Some(node) = self.nodes.get(place) {
-            let answer = (self.ask)(place, node.clone(), ready);
-            self.pending.push(Box::pin(answer.map(move |answer| (place, answer))));
-        }
+    fn ask_node(&mut self, node: Arc<Node>, ready: Ready) {
+        let place = node.place;
+        self.pending.push(Box::pin((self.ask)(node, ready).map(move |answer| (place, answer))));
     }
 
     /// The next answer, with the place of its server. Nothing when all have answered.
