@@ -25,6 +25,7 @@ use self::placement::Placements;
 use self::quorum::{Attempts, Count, Tally, Verdict};
 use self::request::Request;
 use self::round::{Ready, Round};
+use super::list::{about, list};
 use super::server::Server;
 use super::store::MAX_IN_FLIGHT;
 use crate::FencingToken;
@@ -55,76 +56,181 @@ impl fmt::Debug for Redlock {
     }
 }
 
+impl Store for Redlock {
+    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        let option = match lock.mode {
+            LockMode::Exclusive if lock.idempotent => {
+                let reason = "over several independent servers no result can be saved in one step with the release; use one server, \
+                              Sentinel or a cluster";
+                return Err(Unsupported { option: "idempotent", reason: reason.to_owned() });
+            }
+            LockMode::Exclusive => return Ok(()),
+            LockMode::Read => "mode",
+            LockMode::Permits(_) => "permits",
+        };
+        let reason = "over several independent servers there are none but exclusive locks, since no server knows of all holders; leave \
+                      `mode` and `permits` out, or use one server, Sentinel or a cluster";
+        Err(Unsupported { option, reason: reason.to_owned() })
+    }
+
+    /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
+    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
+            let mut count = Count::new(self.nodes.len());
+            while count.verdict() != Verdict::Yes {
+                match round.next().await {
+                    Some((node, answer)) => count.add(node, answer.map(|()| true)),
+                    None => return Err(count.unanswered(&self.nodes).nothing_done()),
+                }
+            }
+            let rest = async { while round.next().await.is_some() {} };
+            let _ = tokio::time::timeout(GRACE, rest).await;
+            Ok(())
+        })
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard::new(0, MAX_IN_FLIGHT))
+    }
+
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
+            for node in &self.nodes {
+                pings.push(async move { (node.place, node.server.ping(&lock).await) });
+            }
+            while let Some((node, answer)) = pings.next().await {
+                count.add(node, answer.map(|()| true));
+                if count.verdict() == Verdict::Yes {
+                    return Ok(());
+                }
+            }
+            Err(count.unanswered(&self.nodes).nothing_done())
+        })
+    }
+
+    /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(async move {
+            let (requests, earlier) = Request::begin(&self.placements, locks);
+            let ask = |node, ready| ask::acquire(node, (requests.clone(), earlier.clone()), ready);
+            let mut round = Round::begin(&self.nodes, |_| true, ask);
+            let mut attempts = Attempts::new(Count::new(self.nodes.len()));
+            while attempts.count.verdict() == Verdict::Open {
+                match round.next().await {
+                    Some((node, answer)) => attempts.add(node, answer),
+                    None if attempts.wants_more() && round.ask_deferred() => {}
+                    None => break,
+                }
+            }
+            round.note_ready();
+            let outcome = if attempts.count.verdict() == Verdict::Yes {
+                // Nobody can tell whether others wait.
+                let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
+                self.raise(&requests, &attempts.minted).await.map(grant)
+            } else {
+                round.deferred.iter().for_each(|node| attempts.count.not_asked(node.place));
+                attempts.refusal(&self.nodes)
+            };
+            if let Ok(Acquired::Granted(grant)) = &outcome {
+                requests.iter().for_each(|request| request.attempt.succeeds());
+                self.identity.saw(grant.fencing_token);
+                return outcome;
+            }
+            self.take_back(&requests, outcome.as_ref().is_err_and(|error| !error.is_transient())).await;
+            let settled = locks.iter().filter(|lock| self.placements.is_settled(lock)).count() == locks.len();
+            match outcome {
+                Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: !settled, ..refusal })),
+                Err(error) if settled => Err(error.nothing_done()),
+                outcome => outcome,
+            }
+        })
+    }
+
+    /// Starts the lease of each lock again, where a majority still has it.
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            // A quorum hides a dead connection to one server. Its request must time out before the next renewal, or that server loses its copy.
+            let locks: &Vec<_> =
+                &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
+            let requests = Request::about(locks, |lock| self.placements.holding(lock));
+            let ask = |node, _| ask::renew(node, requests.clone(), locks.len());
+            let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
+            let mut extended: Vec<Lock<'_>> = Vec::new();
+            let renewed = |index: usize, held: Result<bool, StoreError>| {
+                // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
+                if requests.iter().any(|request| request.index == index && request.attempt.is_revoked()) {
+                    return answer(index, Err(StoreError::revoked()));
+                }
+                extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
+                answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
+            };
+            self.decide(&requests, locks.len(), &mut round, renewed).await;
+            self.set_missing(&extended).await;
+        })
+    }
+
+    /// Frees all values of the locks, wherever they may stand.
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let requests = Request::about(locks, |lock| self.placements.close(lock));
+            let ask = |node, _| ask::release(node, requests.clone(), locks.len());
+            let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
+            let released = |index: usize, held: Result<bool, StoreError>| {
+                let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
+                answer(index, held.map(|held| Released { held, settled }));
+            };
+            self.decide(&requests, locks.len(), &mut round, released).await;
+        })
+    }
+
+    /// Issues a fencing token for a lock that a majority still has.
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+        Box::pin(async move {
+            let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
+            let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::mint(node, requests.clone()));
+            let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
+            while !count.is_decided()
+                && let Some((node, answer)) = round.next().await
+            {
+                minted.extend(answer.iter().flatten());
+                count.add(node, answer.map(|token| token.is_some()));
+            }
+            if !count.outcome(&self.nodes)? {
+                return Ok(None);
+            }
+            self.raise(&requests, &minted).await.inspect(|token| self.identity.saw(*token))
+        })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move { self.inspect(&STATUS, &lock).await })
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
+        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
+        let pools = self.nodes.iter().map(|node| node.server.pool.clone()).collect();
+        list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
+    }
+
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
+    }
+
+    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
+        Box::pin(async move {
+            let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
+            Server::findings_of_all(&servers, true, timeout).await
+        })
+    }
+}
+
 impl Redlock {
     pub(crate) fn new(servers: Vec<Server>, identity: Arc<Identity>) -> Redlock {
         let placements = Placements::new(servers.len());
         let nodes = servers.into_iter().enumerate().map(|(place, server)| Arc::new(Node::new(place, server))).collect();
         Redlock { nodes, placements, identity }
-    }
-
-    /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
-    async fn connect(&self) -> Result<(), StoreError> {
-        let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
-        let mut count = Count::new(self.nodes.len());
-        while count.verdict() != Verdict::Yes {
-            match round.next().await {
-                Some((node, answer)) => count.add(node, answer.map(|()| true)),
-                None => return Err(count.unanswered(&self.nodes).nothing_done()),
-            }
-        }
-        let rest = async { while round.next().await.is_some() {} };
-        let _ = tokio::time::timeout(GRACE, rest).await;
-        Ok(())
-    }
-
-    async fn ping(&self, lock: Lock<'_>) -> Result<(), StoreError> {
-        let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
-        for node in &self.nodes {
-            pings.push(async move { (node.place, node.server.ping(&lock).await) });
-        }
-        while let Some((node, answer)) = pings.next().await {
-            count.add(node, answer.map(|()| true));
-            if count.verdict() == Verdict::Yes {
-                return Ok(());
-            }
-        }
-        Err(count.unanswered(&self.nodes).nothing_done())
-    }
-
-    /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
-    async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
-        let (requests, earlier) = Request::begin(&self.placements, locks);
-        let ask = |node, ready| ask::acquire(node, (requests.clone(), earlier.clone()), ready);
-        let mut round = Round::begin(&self.nodes, |_| true, ask);
-        let mut attempts = Attempts::new(Count::new(self.nodes.len()));
-        while attempts.count.verdict() == Verdict::Open {
-            match round.next().await {
-                Some((node, answer)) => attempts.add(node, answer),
-                None if attempts.wants_more() && round.ask_deferred() => {}
-                None => break,
-            }
-        }
-        round.note_ready();
-        let outcome = if attempts.count.verdict() == Verdict::Yes {
-            // Nobody can tell whether others wait.
-            let grant = |fencing_token| Acquired::Granted(Grant { fencing_token, contended: true });
-            self.raise(&requests, &attempts.minted).await.map(grant)
-        } else {
-            round.deferred.iter().for_each(|node| attempts.count.not_asked(node.place));
-            attempts.refusal(&self.nodes)
-        };
-        if let Ok(Acquired::Granted(grant)) = &outcome {
-            requests.iter().for_each(|request| request.attempt.succeeds());
-            self.identity.saw(grant.fencing_token);
-            return outcome;
-        }
-        self.take_back(&requests, outcome.as_ref().is_err_and(|error| !error.is_transient())).await;
-        let settled = locks.iter().filter(|lock| self.placements.is_settled(lock)).count() == locks.len();
-        match outcome {
-            Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: !settled, ..refusal })),
-            Err(error) if settled => Err(error.nothing_done()),
-            outcome => outcome,
-        }
     }
 
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
@@ -135,23 +241,6 @@ impl Redlock {
             Round::with_all(&self.nodes, |node| may_stand(requests, node) && node.server.pool.is_ready(), ask);
         round.send().await;
         while is_last && round.next().await.is_some() {}
-    }
-
-    /// Issues a fencing token for a lock that a majority still has.
-    async fn mint(&self, lock: Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
-        let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
-        let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::mint(node, requests.clone()));
-        let (mut count, mut minted) = (Count::new(self.nodes.len()), BTreeSet::new());
-        while !count.is_decided()
-            && let Some((node, answer)) = round.next().await
-        {
-            minted.extend(answer.iter().flatten());
-            count.add(node, answer.map(|token| token.is_some()));
-        }
-        if !count.outcome(&self.nodes)? {
-            return Ok(None);
-        }
-        self.raise(&requests, &minted).await.inspect(|token| self.identity.saw(*token))
     }
 
     /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know it. Any later majority has one server in
@@ -181,39 +270,6 @@ impl Redlock {
             }
         }
         count.outcome(&self.nodes)
-    }
-
-    /// Frees all values of the locks, wherever they may stand.
-    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        let requests = Request::about(locks, |lock| self.placements.close(lock));
-        let ask = |node, _| ask::release(node, requests.clone(), locks.len());
-        let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
-        let released = |index: usize, held: Result<bool, StoreError>| {
-            let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
-            answer(index, held.map(|held| Released { held, settled }));
-        };
-        self.decide(&requests, locks.len(), &mut round, released).await;
-    }
-
-    /// Starts the lease of each lock again, where a majority still has it.
-    async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
-        // A quorum hides a dead connection to one server. Its request must time out before the next renewal, or that server loses its copy.
-        let locks: &Vec<_> =
-            &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
-        let requests = Request::about(locks, |lock| self.placements.holding(lock));
-        let ask = |node, _| ask::renew(node, requests.clone(), locks.len());
-        let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
-        let mut extended: Vec<Lock<'_>> = Vec::new();
-        let renewed = |index: usize, held: Result<bool, StoreError>| {
-            // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
-            if requests.iter().any(|request| request.index == index && request.attempt.is_revoked()) {
-                return answer(index, Err(StoreError::revoked()));
-            }
-            extended.extend(locks.get(index).filter(|_| matches!(held, Ok(true))));
-            answer(index, held.map(|held| if held { Renewed::Extended } else { Renewed::Lost }));
-        };
-        self.decide(&requests, locks.len(), &mut round, renewed).await;
-        self.set_missing(&extended).await;
     }
 
     /// Collects the answers about several locks. A lock has its answer as soon as a majority agrees.
@@ -263,66 +319,4 @@ impl Redlock {
 
 fn may_stand(requests: &[Request], node: &Node) -> bool {
     requests.iter().any(|request| request.attempt.may_stand(node.place))
-}
-
-impl Store for Redlock {
-    fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
-        let option = match lock.mode {
-            LockMode::Exclusive if lock.idempotent => {
-                let reason = "over several independent servers no result can be saved in one step with the release; use one server, \
-                              Sentinel or a cluster";
-                return Err(Unsupported { option: "idempotent", reason: reason.to_owned() });
-            }
-            LockMode::Exclusive => return Ok(()),
-            LockMode::Read => "mode",
-            LockMode::Permits(_) => "permits",
-        };
-        let reason = "over several independent servers there are none but exclusive locks, since no server knows of all holders; leave \
-                      `mode` and `permits` out, or use one server, Sentinel or a cluster";
-        Err(Unsupported { option, reason: reason.to_owned() })
-    }
-
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
-        Box::pin(self.connect())
-    }
-
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, MAX_IN_FLIGHT))
-    }
-
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        Box::pin(self.ping(lock))
-    }
-
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(self.acquire(locks))
-    }
-
-    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
-        Box::pin(self.renew(locks, answer))
-    }
-
-    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(self.release(locks, answer))
-    }
-
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        Box::pin(self.mint(lock))
-    }
-
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        Box::pin(async move { self.inspect(&STATUS, &lock).await })
-    }
-
-    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        self.list_on_all(prefix, timeout)
-    }
-
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
-    }
-
-    fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        Box::pin(self.findings(timeout))
-    }
 }

@@ -1,16 +1,12 @@
 //! What an operator asks of all servers.
 
-use std::time::Duration;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::Redlock;
 use super::quorum::{Count, Verdict};
-use crate::store::{Finding, Holder, Lock, LockStatus, Pages, StoreError};
+use crate::store::{Holder, Lock, LockStatus, StoreError};
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
-use crate::stores::redis::topology::list::{about, list};
-use crate::stores::redis::topology::server::Server;
 
 impl Redlock {
     /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
@@ -44,16 +40,5 @@ impl Redlock {
             copies.iter().map(of).max_by_key(Vec::len).filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
         let is_revoked = own.iter().any(|copy| copy.is_revoked);
         own.into_iter().max_by_key(|copy| copy.remaining).map(|copy| Holder { is_revoked, ..copy.clone() })
-    }
-
-    pub(super) fn list_on_all<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let status = move |key: String| async move { self.inspect(&STATUS, &about(&key, timeout)).await };
-        let pools = self.nodes.iter().map(|node| node.server.pool.clone()).collect();
-        list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
-    }
-
-    pub(super) async fn findings(&self, timeout: Duration) -> Vec<Finding> {
-        let servers: Vec<_> = self.nodes.iter().map(|node| &node.server).collect();
-        Server::findings_of_all(&servers, true, timeout).await
     }
 }
