@@ -117,12 +117,11 @@ impl Store for Redlock {
             let ask = |node, ready| ask::acquire(node, (requests.clone(), earlier.clone()), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
             let mut attempts = Attempts::new(Count::new(self.nodes.len()));
-            while attempts.count.verdict() == Verdict::Open {
-                match round.next().await {
-                    Some((node, answer)) => attempts.add(node, answer),
-                    None if attempts.wants_more() && round.ask_deferred() => {}
-                    None => break,
-                }
+            while attempts.count.verdict() == Verdict::Open
+                && (round.is_waiting() || attempts.wants_more())
+                && let Some((node, answer)) = round.next().await
+            {
+                attempts.add(node, answer);
             }
             round.note_ready();
             let outcome = if attempts.count.verdict() == Verdict::Yes {
@@ -251,25 +250,19 @@ impl Redlock {
         minted: &BTreeSet<FencingToken>,
     ) -> Result<Option<FencingToken>, StoreError> {
         for token in minted.iter().rev() {
-            if self.raise_to(requests, *token).await? {
+            let mut count = Count::new(self.nodes.len());
+            let mut round = Round::begin(&self.nodes, |_| true, |node, _| ask::raise(node, requests.clone(), *token));
+            while count.verdict() == Verdict::Open
+                && let Some((node, answer)) = round.next().await
+            {
+                count.add(node, answer);
+            }
+            if count.outcome(&self.nodes)? {
                 return Ok(Some(*token));
             }
         }
         let apart = || StoreError::transient("the clocks of the servers are more than a day apart; set them right");
         if minted.is_empty() { Ok(None) } else { Err(apart()) }
-    }
-
-    async fn raise_to(&self, requests: &Arc<[Request]>, token: FencingToken) -> Result<bool, StoreError> {
-        let mut count = Count::new(self.nodes.len());
-        let mut round = Round::begin(&self.nodes, |_| true, |node, _| ask::raise(node, requests.clone(), token));
-        while count.verdict() == Verdict::Open {
-            match round.next().await {
-                Some((node, answer)) => count.add(node, answer),
-                None if round.ask_deferred() => {}
-                None => break,
-            }
-        }
-        count.outcome(&self.nodes)
     }
 
     /// Collects the answers about several locks. A lock has its answer as soon as a majority agrees.
@@ -288,20 +281,16 @@ impl Redlock {
             let absent = vec![Ok(false); locks];
             tally.add(node.place, absent).into_iter().for_each(|(index, held)| answer(index, Ok(held)));
         }
-        while !tally.is_over() {
-            match round.next().await {
-                Some((place, answers)) => {
-                    let decided = tally.add(place, answers);
-                    if tally.is_over() {
-                        // If all servers have answered by now, a release is settled, and the watchdog needn't repeat it.
-                        round.note_ready();
-                    }
-                    for (index, held) in decided {
-                        answer(index, Ok(held));
-                    }
-                }
-                None if round.ask_deferred() => {}
-                None => break,
+        while !tally.is_over()
+            && let Some((place, answers)) = round.next().await
+        {
+            let decided = tally.add(place, answers);
+            if tally.is_over() {
+                // If all servers have answered by now, a release is settled, and the watchdog needn't repeat it.
+                round.note_ready();
+            }
+            for (index, held) in decided {
+                answer(index, Ok(held));
             }
         }
         tally.rest(&self.nodes).for_each(|(index, error)| answer(index, Err(error)));

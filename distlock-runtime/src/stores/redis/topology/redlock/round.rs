@@ -54,13 +54,11 @@ where
         round
     }
 
-    /// Asks the servers that were deferred. Says whether there were any.
-    pub(super) fn ask_deferred(&mut self) -> bool {
-        let any = !self.deferred.is_empty();
+    /// Asks the servers that were deferred.
+    fn ask_deferred(&mut self) {
         for node in std::mem::take(&mut self.deferred) {
             self.ask_node(node, false);
         }
-        any
     }
 
     fn ask_node(&mut self, node: Arc<Node>, ready: Ready) {
@@ -68,13 +66,22 @@ where
         self.pending.push(Box::pin((self.ask)(node, ready).map(move |answer| (place, answer))));
     }
 
-    /// The next answer, with the place of its server. Nothing when all have answered.
+    /// The next answer, with the place of its server. Once the others have answered, this asks the servers that were deferred. Nothing
+    /// when all have answered.
     ///
     /// # Cancel safety
     ///
     /// No answer is lost if the future is dropped.
     pub(super) async fn next(&mut self) -> Option<(usize, T)> {
+        if !self.is_waiting() {
+            self.ask_deferred();
+        }
         self.pending.next().await
+    }
+
+    /// Whether a server that was asked still has to answer.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Takes in the answers that are there by now, and doesn't wait for others. They are noted, and not returned.
