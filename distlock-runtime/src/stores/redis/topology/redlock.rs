@@ -113,8 +113,8 @@ impl Store for Redlock {
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
-            let (requests, earlier) = Request::begin(&self.placements, locks);
-            let ask = |node, ready| ask::acquire(node, (requests.clone(), earlier.clone()), ready);
+            let requests = Request::begin(&self.placements, locks);
+            let ask = |node, ready| ask::acquire(node, requests.clone(), ready);
             let mut round = Round::begin(&self.nodes, |_| true, ask);
             let mut attempts = Attempts::new(Count::new(self.nodes.len()));
             while attempts.count.verdict() == Verdict::Open

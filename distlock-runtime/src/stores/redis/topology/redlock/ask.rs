@@ -27,11 +27,7 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<(), StoreError> {
 }
 
 /// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script replaces them.
-pub(super) async fn acquire(
-    node: Arc<Node>,
-    (requests, earlier): (Requests, Arc<[Arc<Attempt>]>),
-    ready: Ready,
-) -> Result<Reply, StoreError> {
+pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Result<Reply, StoreError> {
     let place = node.place;
     if !ready {
         // Connecting may take as long as a command.
@@ -40,11 +36,16 @@ pub(super) async fn acquire(
     if !all_go(&requests, place, Attempt::asks) {
         return Err(StoreError::transient("the attempt was over before there was a connection"));
     }
-    let is_first = !earlier.iter().any(|attempt| attempt.may_stand(place));
-    let probes: Vec<_> = earlier.iter().map(|attempt| attempt.probe(place)).collect();
+    let earlier = || requests.iter().flat_map(|request| &request.earlier);
+    let is_first = !earlier().any(|attempt| attempt.may_stand(place));
+    let probes: Vec<_> = earlier().map(|attempt| attempt.probe(place)).collect();
     let (question, locks) = (node.ask(timeout_of(&requests)), locks_of(&requests));
     let mut answer = node.server.ask(&locks, if is_first { Ask::First } else { Ask::Again }, &mut None).await;
-    if answer.as_ref().is_err_and(StoreError::is_interrupted) && may_repeat(&node, &requests).await {
+    // If the connection turns out to be closed, the request is sent once more.
+    if answer.as_ref().is_err_and(StoreError::is_interrupted)
+        && Box::pin(node.server.pool.get(timeout_of(&requests))).await.is_ok()
+        && all_go(&requests, place, Attempt::asks_again)
+    {
         answer = Box::pin(node.server.ask(&locks, Ask::Again, &mut None)).await;
     }
     question.answered(&answer);
@@ -53,12 +54,6 @@ pub(super) async fn acquire(
         probes.into_iter().for_each(Probe::found_nothing);
     }
     answer
-}
-
-/// Whether an acquire may be sent once more, after its connection turned out to be closed.
-async fn may_repeat(node: &Arc<Node>, requests: &[Request]) -> bool {
-    let connected = Box::pin(node.server.pool.get(timeout_of(requests))).await;
-    connected.is_ok() && all_go(requests, node.place, Attempt::asks_again)
 }
 
 /// Notes for all attempts that they are about to be sent. If one of them is over, none is sent: nobody would find what it sets.

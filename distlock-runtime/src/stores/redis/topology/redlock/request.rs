@@ -19,6 +19,8 @@ pub(super) struct Request {
     until: Time,
     fenced: bool,
     pub(super) attempt: Arc<Attempt>,
+    /// For an acquisition, the earlier attempts whose values may still stand somewhere.
+    pub(super) earlier: Vec<Arc<Attempt>>,
 }
 
 impl Request {
@@ -26,21 +28,19 @@ impl Request {
         let (key, owner, until) =
             (lock.key.to_owned(), lock.owner.to_owned(), Time::now().saturating_add(lock.timeout));
         let Lock { ttl, timeout, fenced, .. } = *lock;
-        Request { index, key, owner, ttl, timeout, until, fenced, attempt }
+        Request { index, key, owner, ttl, timeout, until, fenced, attempt, earlier: Vec::new() }
     }
 
-    /// Begins an attempt for each lock. Returns the requests, and the earlier attempts whose values may still stand somewhere.
+    /// Begins an attempt for each lock.
     ///
     /// One server has a small part of the ttl for its answer. A frozen server must not use up the lease.
-    pub(super) fn begin(placements: &Placements, locks: &[Lock<'_>]) -> (Arc<[Request]>, Arc<[Arc<Attempt>]>) {
-        let (mut requests, mut old) = (Vec::with_capacity(locks.len()), Vec::new());
-        for (index, lock) in locks.iter().enumerate() {
+    pub(super) fn begin(placements: &Placements, locks: &[Lock<'_>]) -> Arc<[Request]> {
+        let of_one = |(index, lock): (usize, &Lock<'_>)| {
             let timeout = lock.timeout.min((lock.ttl / 10).max(Duration::from_millis(50)));
             let (attempt, earlier) = placements.begin(lock);
-            old.extend(earlier);
-            requests.push(Request { timeout, ..Request::new(index, lock, attempt) });
-        }
-        (requests.into(), old.into())
+            Request { timeout, earlier, ..Request::new(index, lock, attempt) }
+        };
+        locks.iter().enumerate().map(of_one).collect()
     }
 
     /// Requests about locks that were acquired, for those attempts of each that `attempts` returns.
