@@ -41,14 +41,10 @@ impl Cluster {
     ///
     /// If it fails, nothing was sent to the node.
     pub(crate) async fn owner(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>, StoreError> {
-        match self.trusted_owner(slot) {
-            Some(owner) => Ok(owner),
-            None => Box::pin(self.owner_after_asking(slot, timeout)).await,
+        if let Some(owner) = self.trusted_owner(slot) {
+            return Ok(owner);
         }
-    }
-
-    async fn owner_after_asking(&self, slot: u16, timeout: Duration) -> Result<Arc<Server>, StoreError> {
-        self.ask_all(PAUSE, timeout).await?;
+        Box::pin(self.ask_all(PAUSE, timeout)).await?;
         let nobody = || format!("of {self:?}, no node is known to have slot {slot}");
         self.known_owner(slot).ok_or_else(|| StoreError::transient(nobody()))
     }
@@ -144,10 +140,8 @@ impl Cluster {
 
     /// Returns up to `most` nodes, in random order.
     fn some_nodes(&self, most: usize) -> Vec<(Address, Arc<Server>)> {
-        let mut nodes: Vec<_> = {
-            let state = self.state.read();
-            state.nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect()
-        };
+        let mut nodes: Vec<_> =
+            self.state.read().nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect();
         fastrand::shuffle(&mut nodes);
         nodes.truncate(most);
         nodes
