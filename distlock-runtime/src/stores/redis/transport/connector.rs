@@ -166,7 +166,7 @@ impl Connector {
         let (info, endpoint) = match &self.target {
             Target::Server(info) => (ConnectionInfo::clone(info), self.endpoint.clone()),
             Target::Service(service) => {
-                let primary = service.find(time, login.as_ref()).await?.primary;
+                let (primary, _) = service.find(time, login.as_ref()).await?;
                 (primary.info(), self.endpoint_of(primary))
             }
         };
@@ -200,8 +200,8 @@ impl Connector {
                 (link.map_err(|error| explain_connect(error, &self.endpoint.address))?, self.endpoint.clone())
             }
             Target::Service(service) => {
-                let found = service.find(self.connect_timeout(), login).await?;
-                (found.link, self.endpoint_of(found.primary))
+                let (primary, link) = service.find(self.connect_timeout(), login).await?;
+                (link, self.endpoint_of(primary))
             }
         };
         Ok(Arc::new(Connection::new(link, endpoint)))

@@ -57,12 +57,6 @@ pub(crate) struct Primary {
     address: Address,
 }
 
-/// A connection to the primary.
-pub(crate) struct Found {
-    pub(crate) primary: Primary,
-    pub(crate) link: Link,
-}
-
 /// What came of a question.
 enum Answer {
     Sentinel(usize, Vote),
@@ -88,12 +82,12 @@ impl Service {
     }
 
     /// Asks all sentinels at once, and connects to each server that one of them names. The primary is the server that says so itself, and
-    /// that the latest failover has promoted. Each answer may take `time`.
+    /// that the latest failover has promoted. Each answer may take `time`. Also returns the connection to the primary.
     pub(crate) async fn find(
         self: &Arc<Self>,
         time: Duration,
         login: Option<&Credentials>,
-    ) -> Result<Found, StoreError> {
+    ) -> Result<(Primary, Link), StoreError> {
         let begin = Time::now();
         let mut election = PrimaryElection::new(self.sentinels.len());
         let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();
@@ -105,8 +99,7 @@ impl Service {
             let is_over = questions.is_empty() || grace.is_some_and(|grace| grace <= Instant::now());
             if let Some((address, epoch, link)) = election.winner(self.predecessor(begin).as_ref(), is_over) {
                 self.remember(&address, epoch, begin);
-                let primary = Primary { service: self.clone(), address };
-                return Ok(Found { primary, link });
+                return Ok((Primary { service: self.clone(), address }, link));
             }
             let next = match grace.filter(|_| !is_over) {
                 Some(grace) => timeout_at(grace, questions.next()).await,

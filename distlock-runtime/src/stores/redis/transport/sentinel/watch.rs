@@ -79,7 +79,7 @@ impl Service {
             // remembers a new one.
             let Ok(login) = credentials.fetch(connect_timeout).await else { continue };
             settled = match self.find(SEARCH, login.as_ref()).await {
-                Ok(found) if found.primary.address == known.address => Some((others, Instant::now())),
+                Ok((primary, _)) if primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
             };
         }
