@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
+use redis::aio::{MultiplexedConnection, SendError};
 use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
 
 use super::client::with_login;
@@ -63,7 +63,14 @@ pub(super) async fn over(stream: Stream, info: &ConnectionInfo) -> Result<Link, 
         Stream::OfTheCrate => {
             let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
             if settings.protocol().supports_resp3() {
-                config = config.set_push_sender(end_watcher(&broken));
+                // With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.
+                let broken = broken.clone();
+                config = config.set_push_sender(move |push: PushInfo| {
+                    if push.kind == PushKind::Disconnection {
+                        broken.store(true, Ordering::Release);
+                    }
+                    Ok::<_, SendError>(())
+                });
             }
             Transport::Tls(Client::open(info.clone())?.get_multiplexed_async_connection_with_config(&config).await?)
         }
@@ -76,17 +83,6 @@ pub(super) async fn over(stream: Stream, info: &ConnectionInfo) -> Result<Link, 
         link.capabilities = Capabilities::of(&hello);
     }
     Ok(link)
-}
-
-/// With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.
-fn end_watcher(broken: &Arc<AtomicBool>) -> impl Fn(PushInfo) -> Result<(), redis::aio::SendError> + use<> {
-    let broken = broken.clone();
-    move |push| {
-        if push.kind == PushKind::Disconnection {
-            broken.store(true, Ordering::Release);
-        }
-        Ok(())
-    }
 }
 
 impl Link {
