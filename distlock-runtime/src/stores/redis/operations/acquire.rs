@@ -12,7 +12,7 @@ use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
 use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
-use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, Eval, SHARE, WAIT, acquire_all, millis};
+use crate::stores::redis::protocol::scripts::{ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, millis};
 use crate::stores::redis::protocol::value::{Name, is_value_of, owner};
 use crate::stores::redis::transport::connection::{Connection, since, timeout_of};
 use crate::stores::wait::waiters::Reply;
@@ -103,7 +103,7 @@ impl Connection {
         let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
         let names = self.names(locks);
         let has_result = locks.iter().any(|lock| lock.idempotent);
-        let command = |eval: Eval<'_>| {
+        let command = |eval| {
             let command = acquire_all(eval, &names, first, locks, &self.endpoint.identity);
             if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
         };

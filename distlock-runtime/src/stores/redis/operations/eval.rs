@@ -11,7 +11,7 @@ use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
-use crate::stores::redis::protocol::scripts::{self, Eval, RAISE, RELEASE, Script, Source};
+use crate::stores::redis::protocol::scripts::{self, RAISE, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
 impl Connection {
@@ -37,7 +37,7 @@ impl Connection {
     /// most.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
         let (names, timeout) = (self.names(locks), timeout_of(locks));
-        let command = |eval: Eval<'_>| scripts::raise(eval, &names, token);
+        let command = |eval| scripts::raise(eval, &names, token);
         let answer = self.call(&RAISE, command, timeout).await?;
         self.number(&answer).map(|raised| raised == 1)
     }
@@ -61,7 +61,7 @@ impl Connection {
             return vec![self.run(script(lock), &since(begin, lock)).await];
         }
         let left = || left(timeout_of(locks), begin);
-        let command = |lock: &Lock<'_>, eval: fn(&Source) -> Eval<'_>| {
+        let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
             let (script, name) = (script(lock), self.endpoint.name(lock.key));
             let command = script.command(eval(&script.source), &name, lock, &self.endpoint.identity);
             self.in_batch(command, &script.source, lock, false)
@@ -135,7 +135,7 @@ impl Connection {
 
     pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
         let name = self.endpoint.name(lock.key);
-        let command = |eval: Eval<'_>| {
+        let command = |eval| {
             self.in_batch(script.command(eval, &name, lock, &self.endpoint.identity), &script.source, lock, true)
         };
         self.call(&script.source, command, lock.timeout).await
@@ -146,7 +146,7 @@ impl Connection {
     pub(crate) async fn call(
         &self,
         script: &Source,
-        command: impl Fn(Eval<'_>) -> Command,
+        command: impl Fn(Command) -> Command,
         timeout: Duration,
     ) -> Result<Value, StoreError> {
         let begin = Time::now();

@@ -8,7 +8,7 @@ use redis::Value;
 
 use crate::store::{Lock, Refusal, StoreError};
 use crate::stores::redis::protocol::errors::{is_cross_slot, is_noscript};
-use crate::stores::redis::protocol::scripts::{Eval, HEARTBEAT, heartbeat};
+use crate::stores::redis::protocol::scripts::{HEARTBEAT, heartbeat};
 use crate::stores::redis::protocol::value::owner;
 use crate::stores::redis::transport::connection::{Connection, timeout_of};
 use crate::stores::wait::heartbeats::Refusals;
@@ -16,9 +16,8 @@ use crate::stores::wait::heartbeats::Refusals;
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
-        let command = |eval: Eval<'_>, locks: &[Lock<'_>]| {
-            heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra)
-        };
+        let command =
+            |eval, locks: &[Lock<'_>]| heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra);
         if !self.has_slots.load(Ordering::Relaxed) {
             match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
                 Err(error) if !error.is_transient() => self.has_slots.store(is_cross_slot(&error), Ordering::Relaxed),

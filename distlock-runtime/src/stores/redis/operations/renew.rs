@@ -6,7 +6,7 @@ use redis::Value;
 use super::eval::too_few;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
-use crate::stores::redis::protocol::scripts::{Eval, RENEW_ALL, renew_all, renewal};
+use crate::stores::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 type Answers = Vec<Result<i64, StoreError>>;
@@ -35,7 +35,7 @@ impl Connection {
     }
 
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
-        let command = |eval: Eval<'_>| renew_all(eval, |key| self.endpoint.name(key), locks);
+        let command = |eval| renew_all(eval, &self.names(locks), locks);
         let left = left(timeout_of(locks), begin);
         let answers = match self.call(&RENEW_ALL, command, left).await {
             Ok(lost) => self.renewed_except(&lost, locks.len()).ok_or_else(|| self.unexpected(&lost)),

@@ -159,33 +159,20 @@ impl Source {
         &self.whole().0
     }
 
-    /// Runs the script by its hash. If the server doesn't know the script, it answers `NOSCRIPT`.
-    pub(crate) fn by_hash(&self) -> Eval<'_> {
-        Eval { command: "EVALSHA", script: self.whole().1.get_hash() }
+    /// Begins a command that runs the script by its hash. If the server doesn't know the script, it answers `NOSCRIPT`.
+    pub(crate) fn by_hash(&self) -> Command {
+        Command::new("EVALSHA").arg(self.whole().1.get_hash())
     }
 
-    /// Runs the script by its text. From then on, the server knows it by its hash, too.
-    pub(crate) fn by_text(&self) -> Eval<'_> {
-        Eval { command: "EVAL", script: &self.whole().0 }
+    /// Begins a command that runs the script by its text. From then on, the server knows it by its hash, too.
+    pub(crate) fn by_text(&self) -> Command {
+        Command::new("EVAL").arg(self.text())
     }
 
     /// The Redis command in this line of the script, counted from 1.
     pub(crate) fn command_of_line(&self, line: usize) -> Option<&str> {
         let line = self.whole().0.lines().nth(line.checked_sub(1)?)?;
         line.split_once("redis.call('")?.1.split_once('\'').map(|(command, _)| command)
-    }
-}
-
-/// The beginning of a command that runs a script.
-#[derive(Clone, Copy)]
-pub(crate) struct Eval<'a> {
-    command: &'static str,
-    script: &'a str,
-}
-
-impl Eval<'_> {
-    fn begin(self, keys: usize) -> Command {
-        Command::new(self.command).arg(self.script).number(keys as u64)
     }
 }
 
@@ -201,9 +188,9 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    pub(crate) fn command(&self, eval: Eval<'_>, name: &Name<'_>, lock: &Lock<'_>, identity: &Identity) -> Command {
+    pub(crate) fn command(&self, eval: Command, name: &Name<'_>, lock: &Lock<'_>, identity: &Identity) -> Command {
         let has_result = (self.has_result)(lock);
-        let mut command = eval.begin(1 + self.helpers.len() + usize::from(has_result)).name(name, "");
+        let mut command = eval.key_count(1 + self.helpers.len() + usize::from(has_result)).name(name, "");
         for helper in self.helpers {
             command = command.name(name, helper);
         }
@@ -221,7 +208,7 @@ pub(crate) fn on_result(command: &str, name: &Name<'_>) -> Command {
 
 /// Acquires several locks by `ACQUIRE_ALL`.
 pub(crate) fn acquire_all(
-    eval: Eval<'_>,
+    eval: Command,
     names: &[Name<'_>],
     first: &Lock<'_>,
     locks: &[Lock<'_>],
@@ -235,7 +222,7 @@ pub(crate) fn acquire_all(
     ];
     let helpers = || helpers.iter().filter_map(|(helper, needed)| needed.then_some(*helper));
     let result = names.iter().zip(locks).find(|(_, lock)| lock.idempotent);
-    let mut command = eval.begin(names.len() * (1 + helpers().count()) + usize::from(result.is_some()));
+    let mut command = eval.key_count(names.len() * (1 + helpers().count()) + usize::from(result.is_some()));
     for helper in [""].into_iter().chain(helpers()) {
         for name in names {
             command = command.name(name, helper);
@@ -250,14 +237,14 @@ pub(crate) fn acquire_all(
 }
 
 /// Renews several exclusive locks by `RENEW_ALL`.
-pub(crate) fn renew_all<'a>(eval: Eval<'_>, name: impl Fn(&'a str) -> Name<'a>, locks: &[Lock<'a>]) -> Command {
-    let command = locks.iter().fold(eval.begin(locks.len()), |command, lock| command.name(&name(lock.key), ""));
+pub(crate) fn renew_all(eval: Command, names: &[Name<'_>], locks: &[Lock<'_>]) -> Command {
+    let command = names.iter().fold(eval.key_count(names.len()), |command, name| command.name(name, ""));
     locks.iter().fold(command, |command, lock| command.value(lock).number(millis(lock.ttl)))
 }
 
 /// Keeps the places of waiters by `HEARTBEAT`.
 pub(crate) fn heartbeat(
-    eval: Eval<'_>,
+    eval: Command,
     names: &[Name<'_>],
     locks: &[Lock<'_>],
     identity: &Identity,
@@ -265,18 +252,23 @@ pub(crate) fn heartbeat(
 ) -> Command {
     let keys =
         |command: Command, name| command.name(name, "").name(name, QUEUE).name(name, RESERVATION).name(name, RESULT);
-    let command = names.iter().fold(eval.begin(4 * names.len()), keys);
+    let command = names.iter().fold(eval.key_count(4 * names.len()), keys);
     let command = command.arg(&identity.name).number(millis(SILENCE)).number(millis(extra.min(PATIENCE)));
     locks.iter().fold(command, |command, lock| command.value(lock).mode(lock.mode).number(u64::from(lock.idempotent)))
 }
 
 /// Raises the last fencing tokens of locks by `RAISE`.
-pub(crate) fn raise(eval: Eval<'_>, names: &[Name<'_>], token: FencingToken) -> Command {
-    let command = names.iter().fold(eval.begin(names.len()), |command, name| command.name(name, FENCE));
+pub(crate) fn raise(eval: Command, names: &[Name<'_>], token: FencingToken) -> Command {
+    let command = names.iter().fold(eval.key_count(names.len()), |command, name| command.name(name, FENCE));
     command.number(token.get())
 }
 
 impl Command {
+    /// Adds how many keys a script gets.
+    fn key_count(self, keys: usize) -> Command {
+        self.number(keys as u64)
+    }
+
     /// Adds how long a lock lasts, and which fencing token it needs.
     fn ttl_and_fence(self, lock: &Lock<'_>, identity: &Identity) -> Command {
         self.number(millis(lock.ttl)).number(u64::from(lock.fenced)).number(identity.highest_fence())
