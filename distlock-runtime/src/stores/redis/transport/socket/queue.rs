@@ -36,9 +36,8 @@ pub(super) struct Queue {
 
 /// If a sender is dropped, its caller gets an error.
 pub(super) enum Callers {
-    One(Sender<Value>),
-    /// A release whose batch has failed with this error, perhaps after it ran. If the lock is gone now, the error stands.
-    InDoubt(Sender<Value>, Value),
+    /// The error is set for a release whose batch has failed with it, perhaps after it ran. If the lock is gone now, the error stands.
+    One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }
 
@@ -77,7 +76,7 @@ impl Queue {
     pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
         let Some(script) = command.batch.filter(|_| command.bytes() <= MOST_BYTES && !self.is_paused()) else {
             self.close_batches();
-            return self.add_alone(command, caller);
+            return self.add_alone(command, caller, None);
         };
         let (keys, arguments) = command.of_script();
         let common = arguments.skip(keys).enumerate().filter(|(place, _)| !(script.is_own)(*place));
@@ -102,9 +101,9 @@ impl Queue {
         }
     }
 
-    fn add_alone(&mut self, command: &Command, caller: Sender<Value>) {
+    fn add_alone(&mut self, command: &Command, caller: Sender<Value>, doubt: Option<Value>) {
         command.write_to(&mut self.unsent);
-        self.callers.push_back(Callers::One(caller));
+        self.callers.push_back(Callers::One(caller, doubt));
     }
 
     fn is_paused(&self) -> bool {
@@ -120,7 +119,7 @@ impl Queue {
                 batch.command(is_loaded).write_to(&mut self.unsent);
                 self.callers.push_back(Callers::Batch(batch));
             } else if let Some(Member { command, caller }) = batch.members.pop() {
-                self.add_alone(&command, caller);
+                self.add_alone(&command, caller, None);
             }
         }
     }
@@ -139,11 +138,7 @@ impl Queue {
         }
         // A caller that has gone may have sent a release already, which its acquisition must not follow.
         for Member { command, caller } in failed.members.into_iter().filter(|member| !member.caller.is_closed()) {
-            command.write_to(&mut self.unsent);
-            self.callers.push_back(match &doubt {
-                Some(error) => Callers::InDoubt(caller, error.clone()),
-                None => Callers::One(caller),
-            });
+            self.add_alone(&command, caller, doubt.clone());
         }
     }
 }
@@ -180,8 +175,8 @@ impl Callers {
     pub(super) fn answer(self, answer: Value) -> Failed {
         let mut failed = Failed::default();
         match (self, answer) {
-            (Callers::InDoubt(caller, error), Value::Int(0)) => drop(caller.send(error)),
-            (Callers::One(caller) | Callers::InDoubt(caller, _), answer) => drop(caller.send(answer)),
+            (Callers::One(caller, Some(error)), Value::Int(0)) => drop(caller.send(error)),
+            (Callers::One(caller, _), answer) => drop(caller.send(answer)),
             (Callers::Batch(batch), Value::Array(answers)) if answers.len() == batch.members.len() => {
                 for (member, answer) in batch.members.into_iter().zip(answers) {
                     match answer {
