@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use redis::{RedisError, Value};
 
-use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
-use crate::stores::redis::protocol::scripts::{self, RAISE, RELEASE, Script, Source};
+use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
 impl Connection {
@@ -31,15 +30,6 @@ impl Connection {
     pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
         // Without scripts, nobody can wait.
         if self.link.capabilities.has_scripts { self.run(&RELEASE, lock).await } else { self.free_unwaited(lock).await }
-    }
-
-    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
-    /// most.
-    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
-        let (names, timeout) = (self.names(locks), timeout_of(locks));
-        let command = |eval| scripts::raise(eval, &names, token);
-        let answer = self.call(&RAISE, command, timeout).await?;
-        self.number(&answer).map(|raised| raised == 1)
     }
 
     /// Runs a script that answers with a number. If the name holds something that is no lock, the answer is 0.

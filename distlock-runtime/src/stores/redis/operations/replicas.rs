@@ -70,7 +70,9 @@ impl Replicas {
         });
         let place = connection.acks.join(renewals.collect());
         let (replicas, answer) = patience(timeout);
-        let Some(_turn) = place.turn(answer).await else { return Err(self.silent(connection, replicas)) };
+        let Ok(_turn) = tokio::time::timeout(answer, connection.acks.turn.lock()).await else {
+            return Err(self.silent(connection, replicas));
+        };
         if let Some(answer) = place.answer() {
             return answer;
         }

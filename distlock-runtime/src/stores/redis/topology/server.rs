@@ -19,7 +19,7 @@ use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, 
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
-use crate::stores::redis::protocol::scripts::{KEEP, MINT, RELEASE, Script, renewal};
+use crate::stores::redis::protocol::scripts::{KEEP, MINT, RAISE, RELEASE, Script, raise, renewal};
 use crate::stores::redis::protocol::value::has_sign;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
 use crate::stores::redis::transport::connector::{Connector, Setup, Target};
@@ -139,9 +139,13 @@ impl Server {
         }
     }
 
-    /// Raises the last fencing tokens of locks. Says whether the server accepts the token.
+    /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
+    /// most.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
-        self.connection(self.connect_timeout).await?.raise(locks, token).await
+        let connection = self.connection(self.connect_timeout).await?;
+        let answer =
+            connection.call(&RAISE, |eval| raise(eval, &connection.names(locks), token), timeout_of(locks)).await?;
+        connection.number(&answer).map(|raised| raised == 1)
     }
 
     /// Runs a script for each lock that answers with a number.

@@ -2,7 +2,6 @@
 //! other, each after a round trip to the replicas. If each caller sent its own, many callers would run out of time.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::store::StoreError;
 use crate::stores::redis::protocol::command::Command;
@@ -14,7 +13,7 @@ use crate::sync::Mutex;
 pub(crate) struct AckBatch {
     /// The caller that has the turn asks for all callers in the batch. The others wait for the turn, and find their answers when they get
     /// it. So nobody depends on the caller that asks: if it is dropped, the next one asks for all again.
-    turn: tokio::sync::Mutex<()>,
+    pub(crate) turn: tokio::sync::Mutex<()>,
     waiting: Mutex<Vec<Arc<Asker>>>,
 }
 
@@ -55,11 +54,6 @@ impl Asker {
 }
 
 impl Place<'_> {
-    /// The right to ask, until it is dropped. Nothing if it doesn't come in time.
-    pub(crate) async fn turn(&self, time: Duration) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        tokio::time::timeout(time, self.batch.turn.lock()).await.ok()
-    }
-
     /// The answer, if another caller has asked.
     pub(crate) fn answer(&self) -> Option<Confirmed> {
         self.asker.answer.lock().take()
