@@ -32,7 +32,6 @@ use crate::stores::wait::wakeups::Wakeups;
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(super) pool: Arc<Pool>,
-    connect_timeout: Duration,
     is_checked: Arc<AtomicBool>,
     tried_to_publish: Arc<AtomicBool>,
     /// Set if replicas must confirm a lock.
@@ -54,7 +53,6 @@ impl Server {
             .then(|| Arc::new(Replicas { count: setup.replica_acks, pool: Pool::new(connector.without_checks()) }));
         Server {
             pool: Pool::new(connector),
-            connect_timeout: setup.dialer.timeout,
             is_checked: Arc::default(),
             tried_to_publish: Arc::default(),
             replicas,
@@ -76,6 +74,15 @@ impl Server {
         Ok(if self.asking { Arc::new(connection.asking()) } else { connection })
     }
 
+    /// The connection, for which this waits as long as connecting may take.
+    async fn connected(&self) -> Result<Arc<Connection>, StoreError> {
+        self.connection(self.connect_timeout()).await
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        self.pool.connector.connect_timeout()
+    }
+
     /// Acquires all locks, or none, whether replicas confirm them or not.
     pub(crate) async fn ask(
         &self,
@@ -83,7 +90,7 @@ impl Server {
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
     ) -> Result<Reply, StoreError> {
-        let connection = self.connection(time_to_connect(locks, self.connect_timeout)).await?;
+        let connection = self.connection(time_to_connect(locks, self.connect_timeout())).await?;
         *over = Some(connection.clone());
         connection.acquire(locks, ask).await
     }
@@ -97,7 +104,7 @@ impl Server {
         over: &mut Option<Arc<Connection>>,
     ) -> Result<Reply, StoreError> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
-        let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout));
+        let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout()));
         self.pool.get(timeout).await?;
         let ready = replicas.connect(left(timeout, begin)).await?;
         let reply = self.ask(locks, ask, over).await?;
@@ -133,7 +140,7 @@ impl Server {
             Err(silent) if silent.is_unanswered() => return Err(silent),
             Err(unconfirmed) => unconfirmed,
         };
-        match self.connection(self.connect_timeout).await?.result(lock).await? {
+        match self.connected().await?.result(lock).await? {
             None => Ok(false),
             Some(_) => Err(unconfirmed),
         }
@@ -142,7 +149,7 @@ impl Server {
     /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
     /// most.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
-        let connection = self.connection(self.connect_timeout).await?;
+        let connection = self.connected().await?;
         let answer =
             connection.call(&RAISE, |eval| raise(eval, &connection.names(locks), token), timeout_of(locks)).await?;
         connection.number(&answer).map(|raised| raised == 1)
@@ -192,25 +199,25 @@ impl Server {
     }
 
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
-        match self.connection(self.connect_timeout).await?.ping(lock).await {
-            Err(error) if error.is_interrupted() => self.connection(self.connect_timeout).await?.ping(lock).await,
+        match self.connected().await?.ping(lock).await {
+            Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
             answer => answer,
         }
     }
 
     pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
-        let token = self.connection(self.connect_timeout).await?.run(&MINT, lock).await?;
+        let token = self.connected().await?.run(&MINT, lock).await?;
         let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
-            replicas.confirm(renewal, &replicas.connect(self.connect_timeout).await?, from_ref(lock)).await?;
+            replicas.confirm(renewal, &replicas.connect(self.connect_timeout()).await?, from_ref(lock)).await?;
         }
         Ok(token)
     }
 
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
-        let connection = self.connection(self.connect_timeout).await?;
+        let connection = self.connected().await?;
         let ready = match &self.replicas {
-            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout).await?)),
+            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout()).await?)),
             None => None,
         };
         let Some(saved) = connection.result(lock).await? else { return Ok(None) };
@@ -222,14 +229,14 @@ impl Server {
     }
 
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
-        let connection = self.connection(self.connect_timeout).await?;
+        let connection = self.connected().await?;
         let removed = connection.on_result("DEL", lock).await?;
         connection.number(&removed).map(|removed| removed == 1)
     }
 
     /// Runs `STATUS` or `REVOKE`.
     pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
-        self.connection(self.connect_timeout).await?.inspect(script, lock).await
+        self.connected().await?.inspect(script, lock).await
     }
 
     /// Scripts notify waiting callers, and must not fail if they can't. So this finds out whether they can, once, and logs it.
@@ -237,8 +244,8 @@ impl Server {
         if self.tried_to_publish.swap(true, Ordering::Relaxed) {
             return;
         }
-        let Ok(connection) = self.pool.get(self.connect_timeout).await else { return };
-        if let Err(error) = connection.try_to_publish(self.connect_timeout).await {
+        let Ok(connection) = self.connected().await else { return };
+        if let Err(error) = connection.try_to_publish(self.connect_timeout()).await {
             warn!(target: "distlock", %error, "can't notify waiting callers, so they poll: slower, but still safe");
         }
     }
@@ -307,9 +314,9 @@ impl SendHeartbeats for Server {
 impl Servers for Server {
     /// Connects and, the first time, checks the server.
     async fn connect(&self) -> Result<(), StoreError> {
-        let connection = self.pool.get(self.connect_timeout).await?;
+        let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
-            self.pool.connector.setup.checks.check(&connection, self.connect_timeout).await;
+            self.pool.connector.setup.checks.check(&connection, self.connect_timeout()).await;
         }
         Ok(())
     }

@@ -108,7 +108,7 @@ impl Connector {
     pub(crate) async fn watch(self) {
         match self.target.clone() {
             Target::Server(_) => pending().await,
-            Target::Service(service) => service.watch(self.setup.credentials.clone(), self.connect_timeout()).await,
+            Target::Service(service) => service.watch(self.setup.credentials.clone()).await,
         }
     }
 

@@ -17,7 +17,7 @@ impl Server {
             replicas => Replication::Acks(replicas.as_ref().map_or(0, |replicas| replicas.count)),
         };
         let fix = "start the server, or check the network";
-        let mut findings = match self.connection(self.connect_timeout).await {
+        let mut findings = match self.connected().await {
             Ok(connection) => connection.diagnose(replication, timeout).await,
             Err(error) if is_one_of_a_quorum => vec![Finding::warning("connection", error.to_string(), fix)],
             Err(error) => vec![Finding::error("connection", error.to_string(), fix)],

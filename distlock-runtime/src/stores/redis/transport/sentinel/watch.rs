@@ -57,7 +57,7 @@ impl Primary {
 
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
-    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider, connect_timeout: Duration) {
+    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider) {
         let mut connections = vec![None; self.sentinels.len()];
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
@@ -77,7 +77,7 @@ impl Service {
             }
             // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
             // remembers a new one.
-            let Ok(login) = credentials.fetch(connect_timeout).await else { continue };
+            let Ok(login) = credentials.fetch(self.dialer.timeout).await else { continue };
             settled = match self.find(SEARCH, login.as_ref()).await {
                 Ok((primary, _)) if primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
