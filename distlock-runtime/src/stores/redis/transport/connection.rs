@@ -74,9 +74,8 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
-        let (silent_since, opened, acks) = (AtomicU64::new(0), Time::now(), AckBatch::default());
-        let (refuses_native, has_slots) = (AtomicBool::new(false), endpoint.in_cluster.into());
-        let downloads = Downloads::default();
+        let (refuses_native, silent_since, acks, downloads) = Default::default();
+        let (has_slots, opened) = (endpoint.in_cluster.into(), Time::now());
         Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks, downloads }
     }
 

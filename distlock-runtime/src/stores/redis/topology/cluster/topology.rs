@@ -46,6 +46,7 @@ pub(crate) struct Cluster {
     hurry: Notify,
 }
 
+#[derive(Default)]
 struct State {
     map: Map,
     nodes: HashMap<Address, Node>,
@@ -70,14 +71,8 @@ impl fmt::Debug for Cluster {
 
 impl Cluster {
     pub(crate) fn new(seeds: Vec<Address>, like: ConnectionInfo, setup: Setup) -> Cluster {
-        let state = RwLock::new(State {
-            map: Map::new(),
-            nodes: HashMap::new(),
-            ids: BTreeSet::new(),
-            addresses: HashSet::new(),
-        });
-        let (asking, urgent) = (Mutex::new(()), Mutex::new(()));
-        Cluster { seeds, like, setup, state, asked: AtomicU64::new(0), asking, urgent, hurry: Notify::new() }
+        let (asked, asking, urgent, hurry) = Default::default();
+        Cluster { seeds, like, setup, state: RwLock::new(State::default()), asked, asking, urgent, hurry }
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
@@ -127,7 +122,7 @@ impl Cluster {
     fn take(&self, views: &[View], is_new: bool) {
         let (now, mut state) = (Time::now(), self.state.write());
         if is_new {
-            state.map = Map::new();
+            state.map = Map::default();
         }
         state.map.take(views);
         state.ids = ids_of(views);

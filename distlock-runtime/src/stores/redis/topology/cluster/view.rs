@@ -68,7 +68,7 @@ fn address(at: &str) -> Option<Address> {
 /// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer has a first and a last slot, and then
 /// nodes with address, port and id. If an address is missing, it is the one that was asked.
 fn endpoints(slots: &Value) -> HashMap<String, Address> {
-    let mut endpoints = HashMap::new();
+    let mut endpoints = HashMap::default();
     for node in elements(slots).iter().flat_map(|part| elements(part).iter().skip(2)) {
         let [host, Value::Int(port), id, ..] = elements(node) else { continue };
         let host = text(host).unwrap_or_default();
@@ -116,11 +116,13 @@ struct Owner {
     epoch: u64,
 }
 
-impl Map {
-    pub(super) fn new() -> Map {
+impl Default for Map {
+    fn default() -> Map {
         Map { owners: vec![None; usize::from(SLOTS)] }
     }
+}
 
+impl Map {
     pub(super) fn owner(&self, slot: u16) -> Option<&Address> {
         self.owners.get(usize::from(slot))?.as_ref().map(|owner| &*owner.address)
     }
@@ -255,7 +257,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
 
     #[test]
     fn of_two_nodes_with_a_slot_the_later_epoch_has_it() {
-        let mut map = Map::new();
+        let mut map = Map::default();
         map.take(&[view("A1:0-9 B2:10-19"), view("C3:0-9 B2:10-19")]);
         assert_eq!(owners(&map, &[0, 9, 10, 19, 20]), "CCBB-");
         assert_eq!(map.owners().len(), 2);
@@ -263,7 +265,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
 
     #[test]
     fn an_earlier_epoch_needs_a_majority() {
-        let mut map = Map::new();
+        let mut map = Map::default();
         map.take(&[view("A3:0-9 +4")]);
         map.take(&[view("B2:0-9 +4"), view("B2:0-9 +4")]);
         assert_eq!(owners(&map, &[0]), "A");
@@ -273,7 +275,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
 
     #[test]
     fn a_slot_that_nobody_claims_stays_where_it_was() {
-        let mut map = Map::new();
+        let mut map = Map::default();
         map.take(&[view("A1:0-9")]);
         map.take(&[view("A1:0-8")]);
         assert_eq!(owners(&map, &[9]), "A");
@@ -281,7 +283,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
 
     #[test]
     fn a_slot_that_was_moved_is_where_it_was_said_to_be_until_a_later_epoch() {
-        let mut map = Map::new();
+        let mut map = Map::default();
         map.take(&[view("A1:0-9 B2:10-19 +8")]);
         map.move_slot(5, &at("B:1"));
         assert_eq!(owners(&map, &[4, 5, 6]), "ABA");
