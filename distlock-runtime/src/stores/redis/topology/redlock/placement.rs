@@ -122,10 +122,7 @@ impl Placements {
     /// Whether no value of a lock is left anywhere. Then the lock is forgotten.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
         self.notes.change(lock, |placement| {
-            let is_free = |placement: &Placement| placement.attempts.iter().all(|attempt| attempt.is_free());
-            if placement.as_ref().is_none_or(is_free) {
-                *placement = None;
-            }
+            placement.take_if(|placement| placement.attempts.iter().all(|attempt| attempt.is_free()));
             placement.is_none()
         })
     }
