@@ -7,11 +7,11 @@ use std::iter::successors;
 
 use serde_json::{Value, json};
 
+#[cfg(feature = "idempotent")]
 use crate::call::saved_text;
 use crate::error::invalid;
 use crate::lease::Lease;
 use crate::store::StoreError;
-#[cfg(feature = "idempotent")]
 use crate::sync::Mutex;
 use crate::text::OneLine;
 use crate::{LockError, LostReason};
