@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::batch::Batches;
 use super::connection::Connection;
-use super::renewal_queue::Renewals;
+use super::renewals::Renewals;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
 use crate::stores::downloads::Downloads;

@@ -3,42 +3,46 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use tokio::sync::oneshot;
 
 use super::answers::column;
+use super::connection::Connection;
 use super::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
-use super::pool::Pooled;
-use super::pools::{Pools, Purpose};
 use super::queries::Query;
-use super::renewal_queue::{Places, Renewal, Renewals};
+use crate::gauge::Gauge;
 use crate::options::COMMAND_TIMEOUT;
-use crate::store::StoreError;
+use crate::store::{Renewed, StoreError};
+use crate::sync::Mutex;
 
-impl Pools {
-    /// Whoever gets a connection first sends all renewals that wait.
-    pub(super) async fn renew_with_others(&self, query: &Query, renewal: Renewal, time: Duration) -> Places {
-        let pool = self.pool()?;
-        let (sender, mut answer) = oneshot::channel();
-        pool.renewals.waiting.lock().retain(|(_, answer)| !answer.is_closed());
-        pool.renewals.waiting.lock().push((renewal, sender));
-        let answered = match select(&mut answer, Box::pin(self.get(Purpose::Renewal))).await {
-            Either::Left((answered, _)) => answered,
-            Either::Right((connection, _)) => {
-                pool.renewals.send_waiting(connection?, query, time).await;
-                answer.await
-            }
-        };
-        answered.unwrap_or_else(|_| Err(StoreError::interrupted("the renewal that took this one along has ended")))
-    }
+/// What came of each lock, in their order, unless the whole statement has failed.
+pub(super) type Outcomes = Result<Vec<Result<Renewed, StoreError>>, StoreError>;
 
-    pub(super) async fn renew_alone(&self, query: &Query, renewal: &Renewal, time: Duration) -> Places {
-        self.pool()?.renewals.send(self.get(Purpose::Renewal).await?, query, renewal, time).await
-    }
+/// The renewals of one pool.
+#[derive(Default)]
+pub(super) struct Renewals {
+    waiting: Mutex<Vec<(Renewal, oneshot::Sender<Outcomes>)>>,
+    in_flight: Gauge,
+}
+
+#[derive(Default)]
+pub(super) struct Renewal {
+    pub(super) keys: Vec<String>,
+    pub(super) tokens: Vec<String>,
+    pub(super) ttls: Vec<i64>,
+    pub(super) has_shared_locks: bool,
 }
 
 impl Renewals {
-    async fn send_waiting(&self, connection: Pooled, query: &Query, time: Duration) {
+    /// Adds a renewal to those that wait for a connection.
+    pub(super) fn join(&self, renewal: Renewal) -> oneshot::Receiver<Outcomes> {
+        let (sender, answer) = oneshot::channel();
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|(_, answer)| !answer.is_closed());
+        waiting.push((renewal, sender));
+        answer
+    }
+
+    pub(super) async fn send_waiting(&self, connection: &Connection, query: &Query, time: Duration) {
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let mut all = Renewal::default();
         let mut members = Vec::new();
@@ -52,17 +56,19 @@ impl Renewals {
         if members.is_empty() {
             return;
         }
-        let renewed = self.send(connection, query, &all, time).await;
-        let mut places = 1..;
+        let mut outcomes = self.send(connection, query, all, time).await.map(Vec::into_iter);
         for (count, answer) in members {
-            let own = places.by_ref().take(count).zip(1..).flat_map(|(place, own)| [(place, own), (-place, -own)]);
-            let own =
-                renewed.as_ref().map(|all| own.filter_map(|(place, own)| all.get(&place).and(Some(own))).collect());
-            drop(answer.send(own.map_err(StoreError::clone)));
+            drop(answer.send(outcomes.as_mut().map(|all| all.take(count).collect()).map_err(|error| error.clone())));
         }
     }
 
-    async fn send(&self, connection: Pooled, query: &Query, renewal: &Renewal, mut time: Duration) -> Places {
+    pub(super) async fn send(
+        &self,
+        connection: &Connection,
+        query: &Query,
+        renewal: Renewal,
+        mut time: Duration,
+    ) -> Outcomes {
         let _counted = self.in_flight.count();
         if self.in_flight.get() > 1 {
             // If all connections are dead, one has to be given up in time, for the ping that finds out.
@@ -70,7 +76,18 @@ impl Renewals {
         }
         let Renewal { keys, tokens, ttls, has_shared_locks } = renewal;
         let limits = Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT };
-        let rows = connection.ask(query, &[keys, tokens, ttls, has_shared_locks], limits).await?;
-        column(&rows).map(HashSet::from_iter)
+        let rows = connection.ask(query, &[&keys, &tokens, &ttls, &has_shared_locks], limits).await?;
+        // The places of the renewed locks, counted from 1, and the negative places of the revoked ones.
+        let places = HashSet::<i64>::from_iter(column(&rows)?);
+        let outcome = |place: i64| {
+            if places.contains(&place) {
+                Ok(Renewed::Extended)
+            } else if places.contains(&-place) {
+                Err(StoreError::revoked())
+            } else {
+                Ok(Renewed::Lost)
+            }
+        };
+        Ok((1..).take(keys.len()).map(outcome).collect())
     }
 }

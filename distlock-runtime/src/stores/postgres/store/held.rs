@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::slice::from_ref;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, select};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -14,7 +14,7 @@ use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
 use crate::stores::postgres::pools::Purpose;
 use crate::stores::postgres::queries::Values;
-use crate::stores::postgres::renewal_queue::Renewal;
+use crate::stores::postgres::renewals::{Outcomes, Renewal};
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -33,9 +33,9 @@ impl PostgresStore {
     async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
         let renewing = async {
-            let mut renewed = self.pools.renew_with_others(&self.queries.renew, renewal(&locks), time).await;
+            let mut renewed = self.renew_with_others(renewal(&locks), time).await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
-                renewed = self.pools.renew_alone(&self.queries.renew, &renewal(&locks), time).await;
+                renewed = self.renew_alone(renewal(&locks), time).await;
             }
             loop {
                 let error = match renewed {
@@ -53,19 +53,32 @@ impl PostgresStore {
                 {
                     answer(index, Err(error.clone()));
                 }
-                renewed = self.pools.renew_alone(&self.queries.renew, &renewal(&locks), time).await;
+                renewed = self.renew_alone(renewal(&locks), time).await;
             }
         };
-        let renewed = within(time, renewing).await;
-        for (place, (index, _)) in (1..).zip(locks) {
-            let renewed = match &renewed {
-                Ok(renewed) if renewed.contains(&place) => Ok(Renewed::Extended),
-                Ok(renewed) if renewed.contains(&-place) => Err(StoreError::revoked()),
-                Ok(_) => Ok(Renewed::Lost),
-                Err(error) => Err(error.clone()),
-            };
-            answer(index, renewed);
+        match within(time, renewing).await {
+            Ok(outcomes) => locks.iter().zip(outcomes).for_each(|((index, _), outcome)| answer(*index, outcome)),
+            Err(error) => locks.iter().for_each(|(index, _)| answer(*index, Err(error.clone()))),
         }
+    }
+
+    /// Whoever gets a connection first sends all renewals that wait.
+    async fn renew_with_others(&self, renewal: Renewal, time: Duration) -> Outcomes {
+        let pool = self.pools.pool()?;
+        let mut answer = pool.renewals.join(renewal);
+        let answered = match select(&mut answer, Box::pin(self.pools.get(Purpose::Renewal))).await {
+            Either::Left((answered, _)) => answered,
+            Either::Right((connection, _)) => {
+                pool.renewals.send_waiting(&*connection?, &self.queries.renew, time).await;
+                answer.await
+            }
+        };
+        answered.unwrap_or_else(|_| Err(StoreError::interrupted("the renewal that took this one along has ended")))
+    }
+
+    async fn renew_alone(&self, renewal: Renewal, time: Duration) -> Outcomes {
+        let connection = self.pools.get(Purpose::Renewal).await?;
+        self.pools.pool()?.renewals.send(&connection, &self.queries.renew, renewal, time).await
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
