@@ -15,12 +15,11 @@ mod pools;
 mod pool;
 mod renewals;
 mod batch;
-mod connect;
+mod target;
 mod connection;
 mod limits;
 mod backend_pid;
 mod errors;
-mod target;
 mod sslmode;
 mod url;
 
