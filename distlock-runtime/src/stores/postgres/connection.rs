@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
 use super::errors::explain;
-use super::limits::{Backend, Limits, settings, terminate};
+use super::limits::{Limits, settings};
 use super::queries::{COUNT, Query, Values};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
@@ -22,6 +22,10 @@ use crate::sync::Mutex;
 
 /// The least time for which the next request waits for the answer to the one before. After that, it takes another connection.
 const SETTLING: Duration = Duration::from_millis(300);
+
+/// A process of the server, as an SQL row: its id, and its start in microseconds since 1970. The id alone may come back, or belong to
+/// somebody else after a failover.
+type Backend = String;
 
 /// What all connections of a store know of each other.
 #[derive(Default)]
@@ -96,7 +100,8 @@ impl Connection {
         let sent = Time::now();
         let row = connection.client.query_typed_one(include_str!("sql/look.sql"), &[]).await.map_err(explained)?;
         connection.health.answered(sent);
-        let is_direct = backend_pid::at_login(&connection.client) == Some(row.get(0));
+        let pid = row.get(0);
+        let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         check(&row, address, is_direct)?;
         connection.statement_timeout = Duration::try_from_secs_f64(row.get(4)).ok().filter(|time| !time.is_zero());
         if is_direct {
@@ -105,18 +110,25 @@ impl Connection {
                 .await
                 .0
                 .map_err(explained)?;
-            let backend = row.get::<_, Option<i64>>(5).map(|start| Backend { pid: row.get(0), start });
+            let backend = row.get::<_, Option<i64>>(5).map(|start| format!("({pid}, {start})"));
             connection.session = Some(Session { backend, prepared: Default::default(), limits: Mutex::default() });
         }
         Ok(connection)
     }
 
+    /// Ends the backends of our connections that were closed without an answer. No timeout ends a commit that waits for a standby.
     async fn terminate_abandoned(&self) {
         let is_here = |(address, _): &mut (String, Backend)| *address == self.address;
         let backends: Vec<_> =
             self.health.abandoned.lock().extract_if(.., is_here).map(|(_, backend)| backend).collect();
         if !backends.is_empty() {
-            terminate(&self.client, &backends).await;
+            let sql = format!(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                 WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
+                backends.join(",")
+            );
+            // Our user may have changed since, or may lack this right.
+            drop(self.client.batch_execute(&sql).await);
         }
     }
 
@@ -237,7 +249,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
         let is_abandoned = *self.is_busy.get_mut() && !*self.is_saving.get_mut();
-        let backend = self.session.as_ref().and_then(|session| session.backend).filter(|_| is_abandoned);
+        let backend = self.session.as_mut().and_then(|session| session.backend.take()).filter(|_| is_abandoned);
         self.health.abandoned.lock().extend(backend.map(|backend| (self.address.clone(), backend)));
     }
 }

@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use tokio_postgres::Client;
-
 /// For how long a statement waits for a row or a table. It keeps its other rows meanwhile, so it soon gives up, and is repeated.
 pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -51,24 +49,4 @@ pub(super) fn settings(scope: &str) -> String {
 /// 0 would mean no limit.
 fn millis(time: Duration) -> u128 {
     time.as_millis().clamp(1, i32::MAX.unsigned_abs().into())
-}
-
-/// A process of the server. Its id alone may come back, or belong to somebody else after a failover.
-#[derive(Clone, Copy)]
-pub(super) struct Backend {
-    pub(super) pid: i32,
-    /// In microseconds since 1970.
-    pub(super) start: i64,
-}
-
-/// Ends the backends of our connections that were closed without an answer. No timeout ends a commit that waits for a standby.
-pub(super) async fn terminate(client: &Client, backends: &[Backend]) {
-    let ours: Vec<_> = backends.iter().map(|Backend { pid, start }| format!("({pid}, {start})")).collect();
-    let sql = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-         WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
-        ours.join(",")
-    );
-    // Our user may have changed since, or may lack this right.
-    drop(client.batch_execute(&sql).await);
 }
