@@ -8,6 +8,11 @@ use super::pool::Pooled;
 use super::queries::{Query, TEXT, in_schema};
 use crate::store::StoreError;
 
+pub(super) const SCHEMA: &str = include_str!("schema.sql");
+
+/// The version of the SQL. Raise it with each change.
+pub(super) const VERSION: u32 = 1;
+
 pub(super) const BEYOND_REPAIR: &str =
     "a repair could lose data: correct or drop that table, or choose another schema with `.schema()`";
 
@@ -48,11 +53,11 @@ impl<'a> Catalog<'a> {
     }
 
     /// The statements that are needed, with names in `public`. What a newer version has made stays as it is.
-    pub(super) fn repairs(&self, sql: &str, version: u32, functions: Functions) -> Result<Vec<String>, StoreError> {
+    pub(super) fn repairs(&self, functions: Functions) -> Result<Vec<String>, StoreError> {
         let found =
             self.details("table", "distlock_locks").find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
-        let (is_newer, mut repairs) = (found > Some(version), Vec::new());
-        for statement in sql.split("\nCREATE ").skip(1) {
+        let (is_newer, mut repairs) = (found > Some(VERSION), Vec::new());
+        for statement in SCHEMA.split("\nCREATE ").skip(1) {
             let name =
                 statement.split("public.").nth(1).and_then(|rest| rest.split([' ', '(']).next()).unwrap_or_default();
             let body = statement.split("$$").nth(1);
@@ -67,8 +72,8 @@ impl<'a> Catalog<'a> {
                 Some(_) => repairs.extend([format!("DROP FUNCTION public.{name}"), create]),
             }
         }
-        if !repairs.is_empty() && found < Some(version) {
-            repairs.push(format!("COMMENT ON TABLE public.distlock_locks IS 'distlock {version}'"));
+        if !repairs.is_empty() && found < Some(VERSION) {
+            repairs.push(format!("COMMENT ON TABLE public.distlock_locks IS 'distlock {VERSION}'"));
         }
         Ok(repairs)
     }

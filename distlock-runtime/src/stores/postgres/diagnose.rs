@@ -5,9 +5,8 @@ use std::time::Duration;
 use tokio_postgres::config::SslMode;
 
 use super::answers::Answered;
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Functions};
 use super::limits::Limits;
-use super::migrate::needs_repairs;
 use super::pools::{Pools, Purpose};
 use super::queries::{Query, TEXT};
 use super::target::Target;
@@ -38,9 +37,9 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
     let exposure = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
     let exposure = connection.ask(&exposure, &[&schema], limits).await?;
     let exposure = Answered(exposure.first());
-    let tables = match needs_repairs(&Catalog::read(&connection, schema, time).await?) {
-        Ok(false) => Finding::ok("tables", format!("complete in the schema `{schema}`")),
-        Ok(true) => Finding::error("tables", format!("missing or changed in the schema `{schema}`"), "run `migrate`"),
+    let tables = match Catalog::read(&connection, schema, time).await?.repairs(Functions::Replace) {
+        Ok(repairs) if repairs.is_empty() => Finding::ok("tables", format!("complete in the schema `{schema}`")),
+        Ok(_) => Finding::error("tables", format!("missing or changed in the schema `{schema}`"), "run `migrate`"),
         Err(error) => Finding::error("tables", error.to_string(), "correct the table, and run `migrate`"),
     };
     let mut findings = vec![version, tables];

@@ -4,16 +4,11 @@ use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
-use super::catalog::{BEYOND_REPAIR, Catalog, Functions};
+use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
 use super::errors::db_error;
 use super::pools::{Pools, Purpose};
 use super::queries::{in_schema, quoted};
 use crate::store::StoreError;
-
-const SCHEMA: &str = include_str!("schema.sql");
-
-/// The version of the SQL. Raise it with each change.
-const VERSION: u32 = 1;
 
 /// For how long a migration may wait for others.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,14 +51,9 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreErro
     migrated.map_err(explain)
 }
 
-pub(super) fn needs_repairs(catalog: &Catalog<'_>) -> Result<bool, StoreError> {
-    catalog.repairs(SCHEMA, VERSION, Functions::Replace).map(|repairs| !repairs.is_empty())
-}
-
 async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<(), StoreError> {
     let mut connection = pools.get(Purpose::Other).await?;
-    let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
-    if !needs_repairs(&catalog)? {
+    if Catalog::read(&connection, schema, TIMEOUT).await?.repairs(Functions::Replace)?.is_empty() {
         return Ok(());
     }
     // Several processes may start at the same time, and one may be newer. So the catalog is read again under a lock.
@@ -72,7 +62,7 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
     connection.run(LOCK, TIMEOUT).await?;
     let catalog = Catalog::read(&connection, schema, TIMEOUT).await?;
     let create = if catalog.has_schema() { String::new() } else { format!("CREATE SCHEMA {};", quoted(schema, '"')) };
-    let repairs = in_schema(&catalog.repairs(SCHEMA, VERSION, functions)?.join(";\n"), schema);
+    let repairs = in_schema(&catalog.repairs(functions)?.join(";\n"), schema);
     connection.run(&format!("{create} {repairs}; COMMIT"), TIMEOUT).await?;
     connection.is_in_transaction = false;
     Ok(())
