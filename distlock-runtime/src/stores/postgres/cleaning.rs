@@ -9,7 +9,7 @@ use tokio_postgres::error::SqlState;
 use tracing::warn;
 
 use super::answers::{Answered, column};
-use super::errors::db_error;
+use super::errors::has_code;
 use super::pools::{Pools, Purpose};
 use super::queries::{NUMBER, Query, TEXT, in_schema};
 use crate::store::StoreError;
@@ -30,8 +30,9 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
     loop {
         let _ = timeout(PERIOD.mul_f64(0.5 + fastrand::f64()), due.notified()).await;
         // Without tables, each call says what to do.
-        let is_news = |error: &StoreError| db_error(error).is_none_or(|said| said.code() != &SqlState::UNDEFINED_TABLE);
-        if let Some(error) = round(pools, schema).await.err().filter(is_news) {
+        if let Err(error) = round(pools, schema).await
+            && !has_code(&error, &SqlState::UNDEFINED_TABLE)
+        {
             warn!(target: "distlock", %error, "can't delete expired rows, so the tables of distlock grow");
         }
     }
@@ -75,9 +76,7 @@ impl Sweep {
     async fn next_batch(&mut self, pools: &Pools) -> Result<bool, StoreError> {
         let begin = Instant::now();
         let rows = match pools.query(Purpose::Other, &self.query, &[&self.cursor, &self.limit], TIMEOUT).await {
-            Err(error)
-                if self.limit > 1 && db_error(&error).is_some_and(|said| said.code() == &SqlState::QUERY_CANCELED) =>
-            {
+            Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {
                 self.limit = (self.limit / 10).max(1);
                 return Ok(true);
             }

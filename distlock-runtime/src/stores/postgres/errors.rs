@@ -50,6 +50,10 @@ pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
     error.is(Cause::LockTimeout)
 }
 
+pub(super) fn has_code(error: &StoreError, code: &SqlState) -> bool {
+    db_error(error).is_some_and(|said| said.code() == code)
+}
+
 /// What the server itself has said.
 pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
     error.source()?.downcast_ref::<Error>()?.as_db_error()

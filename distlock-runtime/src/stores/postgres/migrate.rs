@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
-use super::errors::db_error;
+use super::errors::{db_error, has_code};
 use super::pools::{Pools, Purpose};
 use super::queries::{in_schema, quoted};
 use crate::store::StoreError;
@@ -41,10 +41,10 @@ END $$;\n\n"
 
 /// Creates what is missing, and replaces functions that differ. If nothing does, this needs no privileges.
 pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreError> {
-    let cannot_replace =
-        |error: &StoreError| db_error(error).is_some_and(|said| said.code() == &SqlState::INVALID_FUNCTION_DEFINITION);
     let migrated = match attempt(pools, schema, Functions::Replace).await {
-        Err(error) if cannot_replace(&error) => attempt(pools, schema, Functions::Recreate).await,
+        Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
+            attempt(pools, schema, Functions::Recreate).await
+        }
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
         migrated => migrated,
     };
