@@ -17,10 +17,10 @@ pub(super) type Admitted = Result<Permit, Box<StoreError>>;
 
 /// The locks that a call asks for. If this is dropped, the watchdog releases what a request may have left in the store.
 pub(super) struct Claim {
-    engine: Arc<Engine>,
-    acquisition: Acquisition,
+    pub(super) engine: Arc<Engine>,
+    pub(super) acquisition: Acquisition,
     /// Whether a request may have left something.
-    is_unsettled: bool,
+    pub(super) is_unsettled: bool,
 }
 
 /// Why a call didn't get its locks.

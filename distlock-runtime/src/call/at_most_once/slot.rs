@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::format::{CLEARED, StoredMark, mark_key};
+use crate::call::claim::Claim;
 use crate::call::engine::Engine;
 use crate::clock::Time;
 use crate::lease::{release, save};
@@ -44,9 +45,10 @@ impl Slot {
     /// Saves a mark in one request if the key has none, not even a cleared one. Returns whether it did.
     pub(super) async fn create(&self, text: String, keep: Duration) -> Result<bool, StoreError> {
         // A store may take the lock for this.
-        let mut lock = SlotLock::new(self);
-        let is_created = save(&*self.engine.store, &lock.saving(text, keep), None).await?;
-        lock.is_free = true;
+        let mut claim = self.claim();
+        let is_created =
+            save(&*self.engine.store, &claim.acquisition.saving(Some(self.result(text, keep))), None).await?;
+        claim.is_unsettled = false;
         Ok(is_created)
     }
 
@@ -54,7 +56,7 @@ impl Slot {
         Ok(self.engine.store.result(self.about(self.timeout())).await?.and_then(StoredMark::parse))
     }
 
-    /// Replaces the mark by the text that `change` returns for it. Returns `false` if `change` has returned none.
+    /// Replaces the mark by the text that `change` returns for it, if any.
     ///
     /// Each request takes at most `timeout`.
     pub(super) async fn swap(
@@ -62,29 +64,37 @@ impl Slot {
         timeout: Duration,
         keep: Duration,
         change: impl FnOnce(Option<&str>) -> Option<String>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let store = &*self.engine.store;
         // After this time, the lock in the store decides.
         let _turn = self.engine.until(Time::now().saturating_add(timeout), self.turn.lock()).await;
-        let mut lock = SlotLock::new(self);
-        lock.acquisition.note_time();
-        let acquired = store.acquire(&lock.acquisition.locks(timeout)).await?;
+        let mut claim = self.claim();
+        claim.acquisition.note_time();
+        let acquired = store.acquire(&claim.acquisition.locks(timeout)).await?;
         if let Acquired::Refused(refusal) = acquired {
-            lock.is_free = !refusal.unsettled;
+            claim.is_unsettled = refusal.unsettled;
             return Err(StoreError::transient("another request is changing the mark"));
         }
         let old = store.result(self.about(timeout)).await?;
-        let Some(new) = change(old.as_deref()) else { return lock.release(None, timeout).await.map(|_| false) };
-        let keep = if new == CLEARED { CLEARED_KEEP } else { keep };
-        let is_repeated = old.as_ref() == Some(&new);
-        if !lock.release(Some((new, keep)), timeout).await? {
+        let new = change(old.as_deref());
+        let is_repeated = old == new;
+        let keep = if new.as_deref() == Some(CLEARED) { CLEARED_KEEP } else { keep };
+        let saving = claim.acquisition.saving(new.map(|text| self.result(text, keep)));
+        let released = release(store, &saving, timeout).await?.released;
+        claim.is_unsettled = !released.settled;
+        drop(claim);
+        if saving.result().is_none() {
+            return Ok(());
+        }
+        // The mark is saved only if the lock was still held.
+        if !released.held {
             return Err(StoreError::transient(NOT_REPLACED));
         }
         // A store of the application may keep the first result of a key, and still answer that it has saved.
         if old.is_some() && !is_repeated && store.result(self.about(timeout)).await? == old {
             return Err(StoreError::permanent(NOT_REPLACED));
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Returns a lower bound for the time since a mark was written.
@@ -112,38 +122,13 @@ impl Slot {
     fn about(&self, timeout: Duration) -> Lock<'_> {
         self.request.lock(self.request.keys.first(), "", timeout)
     }
-}
 
-/// The lock of a mark's key. If this is dropped before it is known to be free, the watchdog releases it.
-struct SlotLock<'a> {
-    engine: &'a Engine,
-    acquisition: Acquisition,
-    is_free: bool,
-}
-
-impl SlotLock<'_> {
-    fn new(slot: &Slot) -> SlotLock<'_> {
-        SlotLock { engine: &slot.engine, acquisition: Acquisition::new(slot.request.clone()), is_free: false }
+    /// The lock of the mark's key. If this is dropped before it is known to be free, the watchdog releases it.
+    fn claim(&self) -> Claim {
+        Claim { engine: self.engine.clone(), acquisition: Acquisition::new(self.request.clone()), is_unsettled: true }
     }
 
-    fn saving(&self, text: String, keep: Duration) -> Acquisition {
-        let key = self.acquisition.request.keys.first().clone();
-        self.acquisition.saving(Some(CallResult::new(key, text, keep)))
-    }
-
-    /// Returns whether the lock was still held, and so whether the mark was saved.
-    async fn release(mut self, mark: Option<(String, Duration)>, timeout: Duration) -> Result<bool, StoreError> {
-        let acquisition = mark.map_or_else(|| self.acquisition.clone(), |(text, keep)| self.saving(text, keep));
-        let released = release(&*self.engine.store, &acquisition, timeout).await?.released;
-        self.is_free = released.settled;
-        Ok(released.held)
-    }
-}
-
-impl Drop for SlotLock<'_> {
-    fn drop(&mut self) {
-        if !self.is_free {
-            self.engine.watchdog.release(self.acquisition.clone());
-        }
+    fn result(&self, text: String, keep: Duration) -> Arc<CallResult> {
+        CallResult::new(self.request.keys.first().clone(), text, keep)
     }
 }
