@@ -21,7 +21,6 @@ mod transaction;
 mod weak;
 
 use std::fmt;
-use std::pin::pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
@@ -42,7 +41,7 @@ pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
 use crate::key::Key;
 use crate::request::{Acquisition, Request};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard, when};
 use crate::{FencingToken, LockError, LostReason, events};
 
 /// Tells whether a lock is still held. A lease is cheap to clone. It can't release the lock, and only
@@ -203,14 +202,7 @@ impl Lease {
     }
 
     async fn own_loss(&self) -> LostReason {
-        loop {
-            let mut lost = pin!(self.0.lost.notified());
-            lost.as_mut().enable();
-            match self.check() {
-                Ok(()) | Err(LostReason::Released) => lost.await,
-                Err(reason) => return reason,
-            }
-        }
+        when(&self.0.lost, || self.check().err().filter(|reason| *reason != LostReason::Released)).await
     }
 
     /// Returns whether the store still has the locks of a lease that has ended, and that is renewed for its unsaved result.

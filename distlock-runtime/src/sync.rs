@@ -1,6 +1,10 @@
 //! The standard library's locks without poisoning. A panic on one thread must not cost other calls their leases.
+//!
+//! [`when`] waits for a condition.
 
 use std::sync::{PoisonError, RwLockReadGuard, RwLockWriteGuard};
+
+use tokio::sync::Notify;
 
 pub(crate) use std::sync::MutexGuard;
 
@@ -35,5 +39,17 @@ impl<T> RwLock<T> {
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Repeats `check` after each `notify_waiters` of `changed`, until it returns a value.
+pub(crate) async fn when<T>(changed: &Notify, check: impl Fn() -> Option<T>) -> T {
+    loop {
+        // This sees each `notify_waiters` from now on, also before its first poll.
+        let notified = changed.notified();
+        if let Some(value) = check() {
+            return value;
+        }
+        notified.await;
     }
 }

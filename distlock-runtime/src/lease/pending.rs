@@ -1,6 +1,5 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::key::{Key, Keys};
 use crate::request::Request;
-use crate::sync::Mutex;
+use crate::sync::{Mutex, when};
 
 /// The releases that go on although their calls have returned.
 ///
@@ -45,14 +44,7 @@ impl PendingReleases {
 
     /// Waits for all releases of these locks up to the one with the number `last`.
     pub(super) async fn ended(&self, keys: &Keys, last: u64) {
-        loop {
-            let mut ended = pin!(self.ended.notified());
-            ended.as_mut().enable();
-            if !self.has(keys, last) {
-                return;
-            }
-            ended.await;
-        }
+        when(&self.ended, || (!self.has(keys, last)).then_some(())).await;
     }
 
     fn has(&self, keys: &Keys, last: u64) -> bool {

@@ -1,11 +1,11 @@
 //! Tells long-running work that it should end.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use futures_util::future::select_all;
 
 use super::Lease;
+use crate::sync::when;
 
 #[derive(Default)]
 pub(super) struct Stop {
@@ -36,14 +36,7 @@ impl Lease {
         self.0.stop.is_awaited.store(true, Ordering::Relaxed);
         // With the other fence, either this sees the release, or the release sees this.
         fence(Ordering::SeqCst);
-        loop {
-            let mut changed = pin!(self.0.lost.notified());
-            changed.as_mut().enable();
-            if self.is_stopping() {
-                return;
-            }
-            changed.await;
-        }
+        when(&self.0.lost, || self.is_stopping().then_some(())).await;
     }
 
     pub(super) fn wake_stopping(&self) {

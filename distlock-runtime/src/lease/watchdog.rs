@@ -23,6 +23,7 @@ use crate::clock::Time;
 use crate::key::{Key, Keys};
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Store, StoreError};
+use crate::sync::when;
 use crate::{FencingToken, LockError, LostReason, task};
 
 /// For how long a lock waits to be taken over by the next caller of this process.
@@ -244,14 +245,7 @@ impl Watchdog {
 
     /// Returns once everything is released that may be held. Requests that may still be on their way aren't waited for.
     pub(crate) async fn settled(&self) {
-        loop {
-            let mut settled = std::pin::pin!(self.shared.settled.notified());
-            settled.as_mut().enable();
-            if self.shared.lock().is_settled() {
-                return;
-            }
-            settled.await;
-        }
+        when(&self.shared.settled, || self.shared.lock().is_settled().then_some(())).await;
     }
 }
 
