@@ -59,6 +59,21 @@ impl Time {
         Time(1_000_000_000).saturating_add(START.elapsed())
     }
 
+    /// The time that is `duration` from now.
+    pub(crate) fn after(duration: Duration) -> Time {
+        Time::now().saturating_add(duration)
+    }
+
+    /// The time from now until `self`, or zero if that has passed.
+    pub(crate) fn remaining(self) -> Duration {
+        self.saturating_since(Time::now())
+    }
+
+    /// The time from `self` until now, or zero if that is yet to come.
+    pub(crate) fn age(self) -> Duration {
+        Time::now().saturating_since(self)
+    }
+
     pub(crate) fn saturating_add(self, duration: Duration) -> Time {
         Time(self.0.saturating_add(nanos(duration)))
     }

@@ -172,7 +172,7 @@ impl Lease {
     pub fn remaining(&self) -> Duration {
         match (self.0.state.phase(), self.0.outer.iter().map(Lease::remaining).min()) {
             (Phase::Until(_), Some(of_outer)) => of_outer,
-            (Phase::Until(deadline), None) => deadline.saturating_since(Time::now()),
+            (Phase::Until(deadline), None) => deadline.remaining(),
             _ => Duration::ZERO,
         }
     }
@@ -337,7 +337,7 @@ impl Lease {
     pub(crate) fn lost_for(&self) -> Duration {
         match self.0.lost_at.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            lost_at => Time::now().saturating_since(Time::from_nanos(lost_at)),
+            lost_at => Time::from_nanos(lost_at).age(),
         }
     }
 

@@ -73,7 +73,7 @@ impl Outage {
     pub(crate) async fn ended(&self, terms: &Terms, lane: Lane) {
         let _closed = self.incident.end.acquire().await;
         // The lease may have been a third over, and the first failure may have taken another third.
-        let may_have_expired = Time::now().saturating_since(self.incident.begin) > terms.ttl / 3;
+        let may_have_expired = self.incident.begin.age() > terms.ttl / 3;
         if may_have_expired && terms.idempotent.is_some() && !lane.frees_locks() {
             let _closed = self.incident.saves_done.acquire().await;
         }
@@ -204,7 +204,7 @@ impl Probe {
             if !error.is_transient() {
                 return log.into_iter().for_each(OutageLog::back_but_refusing);
             }
-            if Time::now().saturating_since(begin) >= GRACE {
+            if begin.age() >= GRACE {
                 incident.state.lock().down = Some((error.clone(), latency));
                 breaker.lanes.reset(incident.shard);
                 log.get_or_insert_with(|| breaker.log.down(begin, &error)).still_down(&error);
@@ -230,7 +230,7 @@ impl Probe {
         let silent = |_| Err(StoreError::unanswered(format!("{store:?} did not answer within {time:?}")));
         let answer = tokio::time::timeout(time, breaker.send_ping(&key)).await.unwrap_or_else(silent);
         let error = answer.err().filter(|_| !incident.is_over())?;
-        Some((error, Time::now().saturating_since(sent)))
+        Some((error, sent.age()))
     }
 }
 

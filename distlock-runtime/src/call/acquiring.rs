@@ -71,7 +71,7 @@ impl<'a> Acquiring<'a> {
 
     /// Returns the deadline, or a later time that leaves room for one more answer.
     pub(super) fn deadline_for_an_answer(&self) -> Time {
-        self.deadline.max(Time::now().saturating_add(SHORTEST_WAIT))
+        self.deadline.max(Time::after(SHORTEST_WAIT))
     }
 
     /// Tells the callers behind this one of a refusal.
@@ -164,7 +164,7 @@ impl<'a> Acquiring<'a> {
                 let has_timers = engine.store.shard(queue.key().as_str()).is_some();
                 let interval = if has_timers { stretched(HEARTBEAT, engine.queues.len()) } else { HEARTBEAT };
                 queue.expect_within(interval + LONGEST_SILENCE);
-                until.min(Time::now().saturating_add(interval))
+                until.min(Time::after(interval))
             });
             let happened = engine.until_or_closed(look, event.as_mut()).await?;
             if happened.is_some() || Time::now() >= until {

@@ -67,7 +67,7 @@ impl Acquiring<'_> {
             self.share(&failure);
             failure.report(self.acquisition, false);
             let jittered = pause.mul_f64(0.5 + fastrand::f64() / 2.0);
-            self.call.engine.pause(jittered.min(until.saturating_since(Time::now()))).await?;
+            self.call.engine.pause(jittered.min(until.remaining())).await?;
             pause = (2 * pause).clamp(AGAIN, LONGEST_PAUSE);
             match self.attempt(until, WILL_QUEUE).await? {
                 Attempt::Granted(lease) => return Ok(Some(lease)),
@@ -121,7 +121,7 @@ impl Acquiring<'_> {
 /// farther the servers are, the more often.
 fn spread(refused: &Refused, asked: Time) -> Duration {
     match refused {
-        Refused::Held(_) => Time::now().saturating_since(asked).min(LONGEST_PAUSE).mul_f64(fastrand::f64()),
+        Refused::Held(_) => asked.age().min(LONGEST_PAUSE).mul_f64(fastrand::f64()),
         Refused::Late | Refused::Done(_) | Refused::Failed(_) => Duration::ZERO,
     }
 }

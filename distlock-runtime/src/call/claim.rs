@@ -194,7 +194,7 @@ impl Refused {
         let attempts = request.context.attempts().max(1);
         let source = match self {
             Refused::Held(Refusal { index, holder, remaining, .. }) => {
-                let waited = Time::now().saturating_since(started);
+                let waited = started.age();
                 let held = frames::held().into_iter().map(|(key, _)| key).collect();
                 return LockError::Busy { key: key(index), holder, remaining, attempts, waited, held }.into();
             }

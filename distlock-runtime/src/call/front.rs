@@ -34,7 +34,7 @@ impl Acquiring<'_> {
                     queue.abandon();
                 }
                 was_stuck = is_stuck;
-                let look = self.deadline.min(Time::now().saturating_add(if is_stuck { grace } else { interval }));
+                let look = self.deadline.min(Time::after(if is_stuck { grace } else { interval }));
                 match engine.until_or_closed(look, turn.as_mut()).await? {
                     Some(Some(reached)) => return reached,
                     _ if Time::now() >= self.deadline => return Err(self.give_up(self.last_refusal(&queue))),

@@ -210,7 +210,7 @@ impl LockGuard {
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
         let mut _permit = None;
         while let Some(spare) = self.lease.remaining().checked_sub(request.terms.ttl / 3) {
-            let until = Time::now().saturating_add(spare + Duration::from_millis(1));
+            let until = Time::after(spare + Duration::from_millis(1));
             if let Some(admitted) = engine.until_or_closed(until, admitted.as_mut()).await.transpose() {
                 _permit = Some(admitted);
                 break;
@@ -239,7 +239,7 @@ impl LockGuard {
             return;
         }
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
-        let _ = engine.until(Time::now().saturating_add(self.lease.request().terms.command_timeout), saving).await;
+        let _ = engine.until(Time::after(self.lease.request().terms.command_timeout), saving).await;
         if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
             front.queue().publish(result.text.clone());
         }
@@ -269,7 +269,7 @@ impl LockGuard {
     /// until the result is saved, and the watchdog takes over if the answer is overdue.
     async fn save_and_release(&mut self) -> Result<(), NotReleased> {
         let remaining = self.lease.end().map_err(NotReleased::Lost)?;
-        let lease_end = Time::now().saturating_add(remaining);
+        let lease_end = Time::after(remaining);
         let timeout = self.release_timeout(remaining);
         self.backup =
             self.call.engine.watchdog.park_result(&self.lease, self.acquisition(), timeout.min(remaining / 2));

@@ -78,7 +78,7 @@ impl<'a> NestedCall<'a> {
         let Request { keys, terms, .. } = &**self.request;
         let missing = keys.given().iter().filter(|key| self.held.iter().all(|(held, _)| held != key));
         let missing = Keys::new(missing.cloned().collect()).ok()?;
-        let wait = terms.wait.map(|_| self.until.saturating_since(Time::now()));
+        let wait = terms.wait.map(|_| self.until.remaining());
         let terms = Terms { wait, fencing_token: false, ..*terms };
         Some(Acquisition::new(Arc::new(self.request.part(missing, &terms))))
     }

@@ -57,7 +57,7 @@ pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLoc
 pub(super) async fn look_for_result(engine: &Engine, request: &Request, lane: Lane) -> Result<(), NoLock> {
     let Some(key) = request.result_key() else { return Ok(()) };
     let timeout = request.terms.command_timeout;
-    let until = Time::now().saturating_add(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
+    let until = Time::after(request.terms.wait.map_or(timeout, |wait| wait.min(timeout)));
     let look = Box::pin(async {
         let _permit = engine.admission().admit(&key.clone().into(), lane).await.ok()?;
         engine.store.result(request.lock(key, "", timeout)).await.ok()?

@@ -28,7 +28,6 @@ use super::acquiring::{Acquiring, SHORTEST_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
 use super::engine::{AGAIN, Engine};
 use super::guard::LockGuard;
-use crate::clock::Time;
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
@@ -184,7 +183,7 @@ impl Drop for AtFront {
 fn take_over(engine: &Engine, request: &Arc<Request>, passed: PassedLock) -> Option<(Lease, HandOvers)> {
     let PassedLock { parked, progress, mode, ttl, fencing_token, hand_overs } = passed;
     let terms = &request.terms;
-    let remaining = progress.end().saturating_since(Time::now());
+    let remaining = progress.end().remaining();
     let is_alike = mode == terms.mode && ttl == terms.ttl && (fencing_token.is_some() || !terms.fencing_token);
     // An idempotent call first has to look for a saved result. Without renewals, the function would have less than its ttl.
     if !is_alike || terms.idempotent.is_some() || !terms.watchdog || remaining < ttl / 2 {

@@ -42,7 +42,7 @@ impl Acquiring<'_> {
             let mut parts = Vec::with_capacity(request.keys.len());
             for key in request.keys.iter() {
                 // If no time is left, a lock that is free is still acquired.
-                let left = self.deadline.saturating_since(Time::now()).max(Duration::from_millis(1));
+                let left = self.deadline.remaining().max(Duration::from_millis(1));
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
                 let mut part = Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let part = Box::pin(part.wait_for_one()).await?.into_guard(part).not_passed_on();

@@ -60,7 +60,7 @@ impl Leftover {
         // With a result to save, the lock is kept until that is done.
         let ttl = acquisition.request.terms.ttl;
         let lasts = acquisition.result().map_or(ttl, |result| result.keep.max(ttl));
-        let expires = Time::now().saturating_add(lasts);
+        let expires = Time::after(lasts);
         let streak = Streak::Unanswered(0);
         Leftover {
             acquisition,
@@ -104,7 +104,7 @@ impl Leftover {
     /// Notes that the result is saved or given up. What is left is a plain release, which is repeated for one ttl at most.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
-        self.expires = Time::now().saturating_add(self.acquisition.request.terms.ttl);
+        self.expires = Time::after(self.acquisition.request.terms.ttl);
     }
 
     /// An outage that holds the first attempt back counts as its failure.
@@ -133,7 +133,7 @@ impl Leftover {
 
     /// The time until the store frees the locks by itself.
     pub(super) fn remaining(&self) -> Duration {
-        self.expires.saturating_since(Time::now())
+        self.expires.remaining()
     }
 
     /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may still bring them.

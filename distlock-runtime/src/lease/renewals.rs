@@ -118,8 +118,8 @@ impl Renewals {
             let lock = Lock { timeout, is_of_holder: true, ..Lock::new(key.as_str(), "", Duration::ZERO) };
             let Err(error) = self.shared.store.ping(lock).await else {
                 // The renewal may need one more round trip than the ping.
-                let round_trip = Time::now().saturating_since(sent).min(timeout);
-                return sleep(round_trip.max(earliest.saturating_since(Time::now()))).await;
+                let round_trip = sent.age().min(timeout);
+                return sleep(round_trip.max(earliest.remaining())).await;
             };
             self.shared.admission.breaker.record_key(key, Some(&error));
             earliest = self.sent;

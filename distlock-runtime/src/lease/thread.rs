@@ -7,7 +7,6 @@ use tokio::runtime::Handle;
 use super::cleanup::Releases;
 use super::renewals::Renewals;
 use super::shared::Shared;
-use crate::clock::Time;
 use crate::store::Store;
 use crate::{LostReason, task};
 
@@ -26,7 +25,7 @@ async fn work(shared: Arc<Shared>) {
         Renewals::send(&shared, work.renewals, work.now);
         Releases::send(&shared, work.leftovers);
         // `wake` cuts this short. Tokio's timers can't count much longer than a day.
-        let sleep = wakes_at.saturating_since(Time::now()).min(Duration::from_secs(24 * 60 * 60));
+        let sleep = wakes_at.remaining().min(Duration::from_secs(24 * 60 * 60));
         let _ = tokio::time::timeout(sleep, shared.wake.notified()).await;
     }
 }

@@ -149,7 +149,7 @@ impl Watchdog {
     }
 
     fn park_leftover(&self, leftover: Leftover, time: Duration) -> Option<Parked> {
-        let at = Time::now().saturating_add(time);
+        let at = Time::after(time);
         let due = self.shared.add(|schedule| (at, schedule.add(leftover, at))).ok()?;
         Some(Parked { shared: self.shared.clone(), due })
     }
@@ -210,7 +210,7 @@ impl Watchdog {
 
     /// Releases locks once more that were released while a request for them may still have been on its way.
     pub(crate) fn release_again(&self, acquisition: Acquisition) {
-        let at = Time::now().saturating_add(Leftover::first_pause());
+        let at = Time::after(Leftover::first_pause());
         self.shared.release(Leftover::unsettled(acquisition), at);
     }
 

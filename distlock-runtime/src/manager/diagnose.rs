@@ -156,7 +156,7 @@ async fn latency(store: &dyn Store, lock: Lock<'_>, command_timeout: Duration) -
         if let Err(error) = store.ping(lock).await {
             return Finding::warning("latency", error.to_string(), "check the network and the server's load");
         }
-        times.push(Time::now().saturating_since(begin));
+        times.push(begin.age());
     }
     times.sort_unstable();
     let median = times.get(PINGS / 2).copied().unwrap_or_default();

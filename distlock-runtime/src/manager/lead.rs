@@ -69,7 +69,7 @@ impl LockRequest {
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
-            let next = Time::now().saturating_add(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0));
+            let next = Time::after(PAUSE.mul_f64(1.0 + fastrand::f64() / 2.0));
             engine.until(next, engine.closing()).await?;
         }
         Ok(None)

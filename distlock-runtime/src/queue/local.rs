@@ -174,7 +174,7 @@ impl LocalQueue {
 
     /// The caller at the front will do something within this time.
     pub(crate) fn expect_within(&self, time: Duration) {
-        self.due.store(Time::now().saturating_add(time).as_nanos(), Ordering::Relaxed);
+        self.due.store(Time::after(time).as_nanos(), Ordering::Relaxed);
     }
 
     /// Whether the caller at the front hasn't done in time what it had to.
@@ -206,7 +206,7 @@ impl LocalQueue {
     }
 
     pub(crate) fn refused(&self, refusal: &Refusal) {
-        let until = Time::now().saturating_add(refusal.remaining);
+        let until = Time::after(refusal.remaining);
         *self.heard.lock() = Heard::Refused { refusal: refusal.clone(), until };
     }
 
@@ -219,9 +219,7 @@ impl LocalQueue {
         Some(Ok(match &*self.heard.lock() {
             Heard::Nothing => return None,
             Heard::Failed(text) => return Some(Err(StoreError::transient(text.clone()))),
-            Heard::Refused { refusal, until } => {
-                Refusal { remaining: until.saturating_since(Time::now()), ..refusal.clone() }
-            }
+            Heard::Refused { refusal, until } => Refusal { remaining: until.remaining(), ..refusal.clone() },
             Heard::Ours(lease) => {
                 let remaining = lease.upgrade().map(|lease| lease.remaining()).unwrap_or_default();
                 Refusal::by(owner, remaining)
@@ -334,7 +332,7 @@ impl HandOvers {
     pub(crate) fn new(contended: bool, waiting: usize) -> HandOvers {
         let waiting = u64::try_from(waiting).unwrap_or(u64::MAX);
         let left = if contended { waiting.min(MOST_HAND_OVERS) } else { MOST_HAND_OVERS };
-        HandOvers { until: Time::now().saturating_add(LONGEST_PASSING), left }
+        HandOvers { until: Time::after(LONGEST_PASSING), left }
     }
 
     /// Those of the next caller. Nothing if the lock has to go back to the store.

@@ -150,7 +150,7 @@ impl Attempt {
                 return true;
             }
             // The first pause also works during a shutdown. The second one waits out an outage.
-            let _ = engine.until(Time::now().saturating_add(pause), pending::<()>()).await;
+            let _ = engine.until(Time::after(pause), pending::<()>()).await;
             let _ = engine.pause_after(&error, &self.slot.request, until).await;
             pause = MAX_PAUSE.min(2 * pause);
             if Time::now() >= until {

@@ -145,7 +145,7 @@ fn deadline(attempt: &Attempt) -> Time {
         request.context.asked.saturating_add(terms.wait.map_or(Duration::ZERO, |wait| terms.wait_budget(wait)));
     let limit = if terms.watchdog { terms.max_hold } else { Some(terms.ttl) };
     let spare = limit.map_or(Duration::MAX, |limit| (limit / 2).saturating_sub(attempt.lease.held_for()));
-    end_of_wait.min(Time::now().saturating_add(spare))
+    end_of_wait.min(Time::after(spare))
 }
 
 /// Repeats a request after a transient error, within the call's `wait`, and for at least one command timeout.

@@ -67,7 +67,7 @@ impl Slot {
     ) -> Result<(), StoreError> {
         let store = &*self.engine.store;
         // After this time, the lock in the store decides.
-        let _turn = self.engine.until(Time::now().saturating_add(timeout), self.turn.lock()).await;
+        let _turn = self.engine.until(Time::after(timeout), self.turn.lock()).await;
         let mut claim = self.claim();
         claim.acquisition.note_time();
         let acquired = store.acquire(&claim.acquisition.locks(timeout)).await?;
