@@ -38,7 +38,7 @@ impl Releases {
     /// Waits until the store takes the request, or until the locks have expired.
     async fn admit(&mut self) -> Option<Permit> {
         let leftover = self.leftover.as_mut()?;
-        let (acquisition, time) = (leftover.acquisition.clone(), leftover.remaining());
+        let (acquisition, time) = (leftover.acquisition.clone(), leftover.expires.remaining());
         let lane = acquisition.result().map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
         let admitted = self.shared.admission.admit_when_up(&acquisition.request, lane, |_| leftover.delay());
         let permit = tokio::time::timeout(time, admitted).await.ok();
@@ -139,7 +139,7 @@ impl Releases {
 /// shutdown nor the watchdog's thread waits for this.
 async fn release_after_outage(shared: Arc<Shared>, acquisition: Acquisition) {
     if shared.admission.breaker.recovery(&acquisition.request.keys).await {
-        shared.release(Leftover::overdue(acquisition), Time::now());
+        shared.release(Leftover { is_overdue: true, ..Leftover::unsettled(acquisition) }, Time::now());
     }
 }
 

@@ -12,7 +12,7 @@ use crate::store::{Released, StoreError};
 const LONGEST_DELAY: Duration = Duration::from_secs(10);
 
 /// The pause before a release is repeated for the first time.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks that a call has left in the store, or may have. If the call has a result, that is saved first.
 pub(super) struct Leftover {
@@ -22,25 +22,25 @@ pub(super) struct Leftover {
     /// The lease of a call that has ended with a result. It is renewed until the result is saved or given up.
     pub(super) lease: Option<Lease>,
     /// When the store first refused the result.
-    refused_at: Option<Time>,
+    pub(super) refused_at: Option<Time>,
     /// Set if a call is releasing the locks in the background. It's dropped when they are free.
-    pending: Option<PendingRelease>,
+    pub(super) pending: Option<PendingRelease>,
     /// Whether the next local caller may take the locks over.
     pub(super) is_parked: bool,
     /// Whether the release has been reported, so that repeating it says nothing new.
     pub(super) is_reported: bool,
-    /// Whether the locks were already left to expire once.
+    /// Whether the locks were already left to expire once, during an outage that has now ended.
     pub(super) is_overdue: bool,
     /// When the store frees the locks by itself.
-    expires: Time,
+    pub(super) expires: Time,
     /// Until when a request may still be on its way.
-    until: Time,
-    streak: Streak,
+    pub(super) until: Time,
+    pub(super) streak: Streak,
 }
 
 /// How many answers in a row were of the last one's kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Streak {
+pub(super) enum Streak {
     Unanswered(u32),
     Unsettled(u32),
 }
@@ -77,30 +77,6 @@ impl Leftover {
         }
     }
 
-    /// Locks that are kept for the next local caller.
-    pub(super) fn parked(acquisition: Acquisition) -> Leftover {
-        Leftover { is_parked: true, ..Leftover::new(acquisition) }
-    }
-
-    /// Locks that a call is releasing in the background.
-    pub(super) fn pending(acquisition: Acquisition, release: PendingRelease) -> Leftover {
-        Leftover { pending: Some(release), ..Leftover::new(acquisition) }
-    }
-
-    /// The locks of a call that has ended, with its result.
-    pub(super) fn with_result(acquisition: Acquisition, lease: Lease) -> Leftover {
-        Leftover { lease: Some(lease), ..Leftover::new(acquisition) }
-    }
-
-    /// The result of a call whose locks stay held.
-    pub(super) fn while_held(
-        acquisition: Acquisition,
-        retention: Option<Retention>,
-        saved: oneshot::Sender<bool>,
-    ) -> Leftover {
-        Leftover { holder: Some((retention, saved)), ..Leftover::new(acquisition) }
-    }
-
     /// Notes that the result is saved or given up. What is left is a plain release, which is repeated for one ttl at most.
     pub(super) fn forget_result(&mut self) {
         self.acquisition = self.acquisition.saving(None);
@@ -126,27 +102,9 @@ impl Leftover {
         leftover
     }
 
-    /// Locks that were left to expire during an outage that has now ended.
-    pub(super) fn overdue(acquisition: Acquisition) -> Leftover {
-        Leftover { is_overdue: true, ..Leftover::unsettled(acquisition) }
-    }
-
-    /// The time until the store frees the locks by itself.
-    pub(super) fn remaining(&self) -> Duration {
-        self.expires.remaining()
-    }
-
     /// Whether the locks may be held now, as far as is known. Otherwise a request that is late may still bring them.
     pub(super) fn is_urgent(&self) -> bool {
         matches!(self.streak, Streak::Unanswered(_))
-    }
-
-    pub(super) fn left_to_expire(&self, why: &str) {
-        self.acquisition.reporter().left_to_expire(why);
-    }
-
-    pub(super) fn first_pause() -> Duration {
-        FIRST_PAUSE
     }
 
     /// Takes in an answer, known at `now`, and says what follows.

@@ -91,7 +91,7 @@ impl Shared {
     /// Has a leftover released at `at`.
     pub(super) fn release(&self, leftover: Leftover, at: Time) {
         if let Err(leftover) = self.add(|schedule| (at, schedule.add(leftover, at))) {
-            leftover.left_to_expire("too many locks are waiting to be freed");
+            leftover.acquisition.reporter().left_to_expire("too many locks are waiting to be freed");
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Timeout;
 
-use super::leftover::Leftover;
+use super::leftover::{FIRST_PAUSE, Leftover};
 use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
@@ -134,18 +134,18 @@ impl Watchdog {
 
     /// Keeps locks for the next caller of this process, for a second at most. Nothing if that isn't possible.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
-        self.park_leftover(Leftover::parked(acquisition.clone()), LONGEST_PARKING)
+        self.park_leftover(Leftover { is_parked: true, ..Leftover::new(acquisition.clone()) }, LONGEST_PARKING)
     }
 
     /// Does the same while a call releases the locks in the background. If it doesn't get that done in a second, the watchdog does.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
-        let pending = self.pending.begin(acquisition.request.clone());
-        self.park_leftover(Leftover::pending(acquisition.clone(), pending), LONGEST_PARKING)
+        let pending = Some(self.pending.begin(acquisition.request.clone()));
+        self.park_leftover(Leftover { pending, ..Leftover::new(acquisition.clone()) }, LONGEST_PARKING)
     }
 
     /// Stands by while a call saves its result. After `time`, the watchdog saves the result and releases the locks.
     pub(crate) fn park_result(&self, lease: &Lease, saving: Acquisition, time: Duration) -> Option<Parked> {
-        self.park_leftover(Leftover::with_result(saving, lease.clone()), time)
+        self.park_leftover(Leftover { lease: Some(lease.clone()), ..Leftover::new(saving) }, time)
     }
 
     fn park_leftover(&self, leftover: Leftover, time: Duration) -> Option<Parked> {
@@ -178,7 +178,7 @@ impl Watchdog {
         match parked {
             // A parked result is sent when it is dropped, unless it is on its way already.
             Some(parked) => drop(parked),
-            None => self.shared.release(Leftover::with_result(saving, lease.clone()), Time::now()),
+            None => self.shared.release(Leftover { lease: Some(lease.clone()), ..Leftover::new(saving) }, Time::now()),
         }
     }
 
@@ -210,7 +210,7 @@ impl Watchdog {
 
     /// Releases locks once more that were released while a request for them may still have been on its way.
     pub(crate) fn release_again(&self, acquisition: Acquisition) {
-        let at = Time::after(Leftover::first_pause());
+        let at = Time::after(FIRST_PAUSE);
         self.shared.release(Leftover::unsettled(acquisition), at);
     }
 
@@ -220,7 +220,8 @@ impl Watchdog {
         let (root, (saved, answer)) = (lease.root_of(&result.key), oneshot::channel());
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
-        self.shared.release(Leftover::while_held(acquisition, root.retain(), saved), Time::now());
+        let holder = Some((root.retain(), saved));
+        self.shared.release(Leftover { holder, ..Leftover::new(acquisition) }, Time::now());
         if answer.await == Ok(false) {
             root.lose(LostReason::Gone, 0);
         }
