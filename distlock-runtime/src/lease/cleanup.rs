@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::leftover::{Leftover, Next};
 use super::release::release;
-use super::save::{give_up, save_or_renew};
+use super::save::{give_up, renew_unsaved, save};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
@@ -60,19 +60,21 @@ impl Releases {
         let Some(result) = acquisition.result() else { return ControlFlow::Continue(()) };
         let subject = acquisition.reporter();
         let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save_or_renew(store, &acquisition).await {
+        let is_saved = match save(store, &acquisition, None).await {
             Ok(is_saved) => is_saved,
-            Err(failed) if failed.is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now())) => {
-                give_up(store, &acquisition, &failed.error).await;
-                true
-            }
-            Err(failed) => {
-                self.shared.admission.breaker.record(&acquisition.request.keys, Some(&failed.error));
-                subject.saving_failed(&failed.error);
-                if self.settle(Err(&failed.error)) {
-                    subject.result_lost(NOT_ACCEPTED);
+            Err(error) => {
+                let is_refusal = renew_unsaved(store, &acquisition, &error).await;
+                let gives_up = is_refusal && (is_shutting_down || leftover.is_refused_for_a_ttl(Time::now()));
+                if !gives_up {
+                    self.shared.admission.breaker.record(&acquisition.request.keys, Some(&error));
+                    subject.saving_failed(&error);
+                    if self.settle(Err(&error)) {
+                        subject.result_lost(NOT_ACCEPTED);
+                    }
+                    return ControlFlow::Break(());
                 }
-                return ControlFlow::Break(());
+                give_up(store, &acquisition, &error).await;
+                true
             }
         };
         result.is_saved.store(is_saved, Ordering::Release);

@@ -7,28 +7,13 @@ use crate::sync::Mutex;
 /// The record that says only that the work is done. It is short and plain ASCII, so a store may accept it in place of a result.
 pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","format":2}"#;
 
-/// The result may be saved or not.
-pub(super) struct SaveFailed {
-    pub(super) error: StoreError,
-    /// Whether the error is permanent, while renewals get an answer. So this is no outage, and waiting won't end it.
-    pub(super) is_refusal: bool,
-}
-
-/// Saves the result of a call under its lock, which stays. Returns whether that was possible. The result is saved also if the lock has ended,
-/// unless somebody else has the lock or has saved a result.
+/// Renews the locks of a call whose result may be saved or not, so that nobody else does the work meanwhile.
 ///
-/// # Errors
-///
-/// The locks of the call are renewed then, so that nobody else does the work meanwhile.
-pub(super) async fn save_or_renew(store: &dyn Store, acquisition: &Acquisition) -> Result<bool, SaveFailed> {
-    match save(store, acquisition, None).await {
-        Ok(is_saved) => Ok(is_saved),
-        Err(error) => {
-            let timeout = acquisition.request.terms.command_timeout;
-            let renewed = renew(store, &acquisition.saving(None).locks(timeout)).await;
-            Err(SaveFailed { is_refusal: !error.is_transient() && renewed.is_ok(), error })
-        }
-    }
+/// Returns whether the `error` of the save is a refusal: it is permanent, while renewals get an answer. So this is no outage, and waiting
+/// won't end it.
+pub(super) async fn renew_unsaved(store: &dyn Store, acquisition: &Acquisition, error: &StoreError) -> bool {
+    let timeout = acquisition.request.terms.command_timeout;
+    renew(store, &acquisition.saving(None).locks(timeout)).await.is_ok() && !error.is_transient()
 }
 
 /// Tries once to save a [`TOMBSTONE`] in place of a result that the store refuses, and reports what later calls get.
@@ -37,7 +22,8 @@ pub(super) async fn give_up(store: &dyn Store, acquisition: &Acquisition, refusa
     acquisition.reporter().saving_refused(refusal, has_tombstone);
 }
 
-/// Saves the result of an acquisition, or `text` in its place. If the lock isn't held, the key must be free and have no result.
+/// Saves the result of an acquisition, or `text` in its place, under its lock, which stays. Returns whether that was possible. If the lock
+/// isn't held, the key must be free and have no result.
 pub(crate) async fn save(store: &dyn Store, acquisition: &Acquisition, text: Option<&str>) -> Result<bool, StoreError> {
     let locks = acquisition.locks(acquisition.request.terms.command_timeout);
     let Some((lock, save)) = locks.iter().find_map(|lock| Some((lock, lock.save?))) else { return Ok(true) };
