@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use super::Lease;
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::Mutex;
 
 /// Keeps a lease from being released. It can still be lost.
 pub(crate) struct Retention {
@@ -26,7 +26,7 @@ impl Lease {
     /// Returns `None` if the release has already begun.
     pub(crate) fn retain(&self) -> Option<Retention> {
         let outer = self.0.outer.iter().map(Lease::retain).collect::<Option<_>>()?;
-        let State::Open(retained) = &mut *self.retention() else { return None };
+        let State::Open(retained) = &mut *self.0.retention.lock() else { return None };
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
         Some(Retention { _own: own, _outer: outer })
@@ -45,15 +45,11 @@ impl Lease {
     }
 
     fn seal_unless_retained(&self) -> Option<Arc<Retained>> {
-        let mut state = self.retention();
+        let mut state = self.0.retention.lock();
         let retained = if let State::Open(retained) = &*state { retained.upgrade() } else { None };
         if retained.is_none() {
             *state = State::Sealed;
         }
         retained
-    }
-
-    fn retention(&self) -> MutexGuard<'_, State> {
-        self.0.retention.lock()
     }
 }

@@ -110,33 +110,30 @@ impl Schedule {
         while let Some(first) = self.leases.first_entry() {
             // What isn't due yet may fill up four requests. Each wake-up finds the processor's caches cold, but eight are no cheaper.
             let is_next = first.key().0 <= now || work.renewals.len() < 4 * MOST_RENEWALS;
-            let Some(progress) = *first.get().progress() else {
+            let Some(mut progress) = *first.get().progress() else {
                 // Nobody watches it any more.
                 first.remove();
                 continue;
             };
             let Some(duty) = progress.duty(now).filter(|_| is_next) else { break };
             let lease = first.remove();
-            self.begin(lease, progress, duty, now, &mut work);
+            match duty {
+                Duty::GiveUp(reason) => {
+                    *lease.progress() = None;
+                    work.losses.push((lease, reason));
+                    continue;
+                }
+                Duty::Renew => {
+                    work.renewals.push((lease.clone(), progress.renewal().unwrap_or(now)));
+                    progress.sent(now);
+                }
+                Duty::Await => progress.awaits(),
+            }
+            self.watch(lease, progress);
         }
         let later = self.leftovers.split_off(&(now.saturating_add(Duration::from_nanos(1)), 0));
         work.leftovers.extend(std::mem::replace(&mut self.leftovers, later).into_values());
         work
-    }
-
-    fn begin(&mut self, lease: Lease, mut progress: Progress, duty: Duty, now: Time, work: &mut Work) {
-        match duty {
-            Duty::GiveUp(reason) => {
-                *lease.progress() = None;
-                return work.losses.push((lease, reason));
-            }
-            Duty::Renew => {
-                work.renewals.push((lease.clone(), progress.renewal().unwrap_or(now)));
-                progress.sent(now);
-            }
-            Duty::Await => progress.awaits(),
-        }
-        self.watch(lease, progress);
     }
 
     /// Notes a shutdown in each lease, also in later ones. Returns the present ones.

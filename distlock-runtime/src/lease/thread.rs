@@ -1,8 +1,5 @@
-use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-use tokio::runtime::Handle;
 
 use super::cleanup::Releases;
 use super::renewals::Renewals;
@@ -10,12 +7,8 @@ use super::shared::Shared;
 use crate::store::Store;
 use crate::{LostReason, task};
 
-/// Starts the watchdog's thread.
-pub(super) fn start(shared: Arc<Shared>) -> io::Result<Handle> {
-    task::start(task::WATCHDOG, work(shared))
-}
-
-async fn work(shared: Arc<Shared>) {
+/// The loop of the watchdog's thread.
+pub(super) async fn work(shared: Arc<Shared>) {
     task::spawn(run_in_background(shared.store.clone(), Arc::downgrade(&shared)));
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {

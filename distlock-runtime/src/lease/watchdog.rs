@@ -4,9 +4,9 @@
 //! It has a thread, a runtime and, as stores connect, a connection of its own. So whatever the application does to its own runtime, renewals
 //! go on: it may block that, starve it or end it.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -43,7 +43,8 @@ impl Watchdog {
     /// Starts the thread. If that fails, [`ensure_running`](Self::ensure_running) says so before any lock is acquired.
     pub(crate) fn start(store: Arc<dyn Store>, admission: Arc<Admission>) -> Watchdog {
         let shared = Arc::new(Shared::new(store, admission));
-        let runtime = thread::start(shared.clone()).inspect(|runtime| shared.admission.run_on(runtime));
+        let runtime = task::start(task::WATCHDOG, thread::work(shared.clone()))
+            .inspect(|runtime| shared.admission.run_on(runtime));
         Watchdog {
             shared,
             process: std::process::id(),
@@ -254,12 +255,6 @@ impl Drop for Watchdog {
     fn drop(&mut self) {
         self.shared.lock().ending = true;
         self.shared.wake.notify_one();
-    }
-}
-
-impl fmt::Debug for Watchdog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watchdog").finish_non_exhaustive()
     }
 }
 
