@@ -101,14 +101,16 @@ pub(super) fn with_steps<A: Future<Output = Result<LockGuard, NoLock>>, R: Futur
 /// Releases the lock of a function that has ended. Fails if the lock was lost before, and the function should have been stopped.
 pub(super) async fn free(mut guard: LockGuard) -> Result<(), LockError> {
     let release = guard.lease().request().terms.release;
-    let lost = guard.free(release).await.err().and_then(NotReleased::lost);
+    let released = guard.free(release).await;
     if let Some(refusal) = guard.mark.as_ref().and_then(|mark| mark.take_refusal()) {
         return Err(refusal);
     }
     let lease = guard.lease();
-    match lost.filter(|_| lease.request().terms.on_lost == OnLost::Cancel) {
-        Some(reason) => Err(lease.lost_error(reason)),
-        None => Ok(()),
+    match released {
+        Err(NotReleased::Lost(reason)) if lease.request().terms.on_lost == OnLost::Cancel => {
+            Err(lease.lost_error(reason))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -128,7 +130,6 @@ pin_project! {
     #[project = PhaseProjection]
     enum Phase<P, A, R> {
         Preparing { prepare: Option<P> },
-        Refused { error: Option<LockError> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
         Holding { guard: Running },
         Releasing { #[pin] releasing: R },
@@ -159,7 +160,11 @@ where
                 let acquiring = acquire(engine, acquisition.clone());
                 this.phase.set(Phase::Acquiring { acquiring, acquisition });
             }
-            Err(error) => this.phase.set(Phase::Refused { error: Some(error) }),
+            Err(error) => {
+                body.stop();
+                this.phase.set(Phase::Done);
+                return Poll::Ready(Ended { how: Ending::Failed(error), span: Span::none() });
+            }
         }
     }
     let in_span = this.span.enter();
@@ -167,10 +172,6 @@ where
     let how = loop {
         // Each arm sets the next phase by itself: what is moved then is as large as that, and not as the largest.
         match this.phase.as_mut().project() {
-            PhaseProjection::Refused { error } => {
-                let Some(error) = error.take() else { return Poll::Pending };
-                break Ending::Failed(error);
-            }
             PhaseProjection::Acquiring { acquiring, acquisition } => {
                 let acquired = ready!(this.part.in_scope(|| acquiring.poll(cx)));
                 match acquired.and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.part)) {

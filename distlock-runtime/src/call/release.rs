@@ -16,12 +16,6 @@ pub(super) enum NotReleased {
     Failed(StoreError),
 }
 
-impl NotReleased {
-    pub(super) fn lost(self) -> Option<LostReason> {
-        if let NotReleased::Lost(reason) = self { Some(reason) } else { None }
-    }
-}
-
 /// Reports what came of a release. If a request for the lock may still be on its way, the watchdog releases the lock again later.
 pub(super) fn report(engine: &Engine, lease: &Lease, answer: Result<Outcome, StoreError>) -> Result<(), NotReleased> {
     let acquisition = lease.acquisition();
