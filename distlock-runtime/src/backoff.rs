@@ -3,6 +3,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
 use crate::LockError;
+use crate::error::invalid;
 
 /// Sets the pauses between the attempts to get a lock. Default: 50 ms, doubling to 800 ms.
 ///
@@ -45,13 +46,13 @@ impl Backoff {
         if Backoff::MIN <= first && first <= longest && longest <= Backoff::MAX {
             return Ok(Backoff { first, longest });
         }
-        Err(LockError::InvalidOption {
-            option: "backoff",
-            reason: format!(
+        Err(invalid(
+            "backoff",
+            format!(
                 "from {first:?} to {longest:?}; the first pause is at least 1 ms, the longest at most 24 h and not \
                  below the first"
             ),
-        })
+        ))
     }
 
     /// For pairs that the attribute has already checked; the bounds hold for any others, too.

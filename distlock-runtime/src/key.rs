@@ -226,11 +226,10 @@ impl Keys {
         keys.sort_unstable();
         keys.dedup();
         if keys.len() > Keys::MAX {
-            let first = keys.into_iter().next().map(|key| key.0).unwrap_or_default();
-            return Err(invalid(first, format!("one call can lock at most {} keys", Keys::MAX)));
+            return Err(invalid(keys.swap_remove(0).0, format!("one call can lock at most {} keys", Keys::MAX)));
         }
         let mut keys = keys.into_iter();
-        let none = || LockError::InvalidKey { key: String::new(), reason: "there are no keys to lock".to_owned() };
+        let none = || invalid(String::new(), "there are no keys to lock");
         Ok(Keys { first: keys.next().ok_or_else(none)?, others: keys.collect(), given })
     }
 

@@ -58,11 +58,10 @@ pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition)
     found.map_err(|why| match why {
         NoLock::Failed(error) => error,
         // A guard can't be answered by a result, so it never asks for one.
-        NoLock::Done(_) => LockError::Store {
-            operation: "acquire a lock".to_owned(),
-            attempts: 1,
-            source: StoreError::permanent("the store returned a saved result, for which nobody has asked"),
-        },
+        NoLock::Done(_) => LockError::store(
+            "acquire a lock",
+            StoreError::permanent("the store returned a saved result, for which nobody has asked"),
+        ),
     })
 }
 

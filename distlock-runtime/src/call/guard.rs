@@ -171,8 +171,7 @@ impl LockGuard {
             Ok(()) => Ok(()),
             Err(NotReleased::Lost(reason)) => Err(self.lease.lost_error(reason)),
             Err(NotReleased::Failed(source)) => {
-                let operation = format!("release lock `{}`", self.lease.key());
-                Err(LockError::Store { operation, attempts: 1, source })
+                Err(LockError::store(format!("release lock `{}`", self.lease.key()), source))
             }
         }
     }

@@ -10,6 +10,7 @@ use super::guard::{LockGuard, NestedLock};
 use super::{fencing, frames};
 use crate::LockError;
 use crate::clock::Time;
+use crate::error::invalid;
 use crate::key::{Key, Keys};
 use crate::lease::Lease;
 use crate::options::Terms;
@@ -126,13 +127,13 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
     }
     if request.terms.min_hold.is_some() {
         let reason = format!("the calling function holds `{key}`, and decides when it is released");
-        return Err(LockError::InvalidOption { option: "min_hold", reason });
+        return Err(invalid("min_hold", reason));
     }
     let saves_here = |request: &Request| request.result_key() == Some(key);
     if saves_here(request) && outer.with_outer().iter().any(|lease| saves_here(lease.request())) {
         let reason =
             format!("the calling function saves its own result under `{key}`; give each of them a key of its own");
-        return Err(LockError::InvalidOption { option: "idempotent", reason });
+        return Err(invalid("idempotent", reason));
     }
     Ok(())
 }

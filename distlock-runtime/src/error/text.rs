@@ -5,7 +5,15 @@ use std::time::Duration;
 
 use super::{LockError, LostReason};
 use crate::clock::wall_time;
+use crate::store::StoreError;
 use crate::text::OneLine;
+
+impl LockError {
+    /// Says that the one attempt at an `operation` has failed. The text continues "could not".
+    pub(crate) fn store(operation: impl Into<String>, source: StoreError) -> LockError {
+        LockError::Store { operation: operation.into(), attempts: 1, source }
+    }
+}
 
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

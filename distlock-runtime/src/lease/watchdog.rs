@@ -63,11 +63,10 @@ impl Watchdog {
         if self.process == std::process::id() {
             return Ok(());
         }
-        Err(LockError::Store {
-            operation: "renew locks after a fork".to_owned(),
-            attempts: 1,
-            source: StoreError::permanent("this lock manager belongs to the parent process; make one in the child"),
-        })
+        Err(LockError::store(
+            "renew locks after a fork",
+            StoreError::permanent("this lock manager belongs to the parent process; make one in the child"),
+        ))
     }
 
     /// Bounds `future` by a time that the watchdog's runtime counts. The caller's may have no timers, or there may be none.
@@ -86,7 +85,7 @@ impl Watchdog {
         task::spawn_on(self.ensure_running()?, async move { drop(connected.send(store.connect().await)) });
         let answer =
             answer.await.unwrap_or_else(|_| Err(StoreError::permanent("the store panicked while it connected")));
-        answer.map_err(|source| LockError::Store { operation: "connect the watchdog".to_owned(), attempts: 1, source })
+        answer.map_err(|source| LockError::store("connect the watchdog", source))
     }
 
     /// Takes charge of locks that were granted by a request sent at `sent`. The thread wakes only if it would otherwise sleep for too

@@ -304,10 +304,8 @@ impl LockManagerBuilder {
         let owner = config.owner.clone().unwrap_or_else(default_owner);
         let store = source.open(config.store(self.store)?)?;
         check_owner(&owner)?;
-        let listener = self.listener.map(Listener::start).transpose().map_err(|error| LockError::Store {
-            operation: "start the listener's thread".to_owned(),
-            attempts: 1,
-            source: StoreError::permanent(error.to_string()),
+        let listener = self.listener.map(Listener::start).transpose().map_err(|error| {
+            LockError::store("start the listener's thread", StoreError::permanent(error.to_string()))
         })?;
         let engine = Arc::new(Engine::new(store, &owner, defaults).observed(listener, self.shown_keys));
         Ok(LockManager { engine })

@@ -4,7 +4,6 @@ use serde::Serialize;
 
 use crate::call::at_most_once::Doubt;
 use crate::key::Key;
-use crate::store::StoreError;
 use crate::{Lease, LockError, LockManager};
 
 impl LockManager {
@@ -35,7 +34,7 @@ impl LockManager {
     /// ```
     pub async fn doubts(&self, prefix: &str) -> Result<Vec<Doubt>, LockError> {
         let doubts = self.engine.doubts(prefix, self.operator_timeout()).await;
-        doubts.map_err(|source| failed("list the keys in doubt".to_owned(), source))
+        doubts.map_err(|source| LockError::store("list the keys in doubt", source))
     }
 
     /// Tells who has left `key` in doubt, and when. Returns `None` if the key has a result, if its call still runs, or if none has begun.
@@ -46,7 +45,7 @@ impl LockManager {
     pub async fn doubt(&self, key: impl Into<String>) -> Result<Option<Doubt>, LockError> {
         let key = Key::new(key.into())?;
         let doubt = self.engine.doubt(&key, self.operator_timeout()).await;
-        doubt.map_err(|source| failed(format!("read the mark of `{key}`"), source))
+        doubt.map_err(|source| LockError::store(format!("read the mark of `{key}`"), source))
     }
 
     /// Ends a doubt with the result that you have found out. Later calls get `result` as if their function had returned it in an `Ok`.
@@ -74,7 +73,7 @@ impl LockManager {
     ///
     /// It holds the lock meanwhile, so that it removes neither the mark of a live call nor the result of the next one.
     pub(super) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
-        let failed = |source| failed(format!("forget the result of `{key}`"), source);
+        let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
         if !self.engine.has_mark(key).await.map_err(failed)? {
             return Ok(false);
         }
@@ -90,8 +89,4 @@ impl LockManager {
         };
         self.lock(key.clone()).run(forget).await
     }
-}
-
-fn failed(operation: String, source: StoreError) -> LockError {
-    LockError::Store { operation, attempts: 1, source }
 }

@@ -48,7 +48,7 @@ impl LockManager {
             by_shard.insert(self.engine.store.shard(key.as_str()).map(|shard| shard.id), key);
         }
         let pings: Vec<_> = by_shard.values().map(|key| Box::pin(self.engine.admission().breaker.ping(key))).collect();
-        let failed = |source| LockError::Store { operation: "ping the store".to_owned(), attempts: 1, source };
+        let failed = |source| LockError::store("ping the store", source);
         select_ok(pings).await.map(drop).map_err(failed)
     }
 

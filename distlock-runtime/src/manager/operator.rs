@@ -67,7 +67,7 @@ impl LockManager {
     /// # Ok(()) }
     /// ```
     pub fn list<'a>(&'a self, prefix: &'a str) -> LockList<'a> {
-        let failed = |source| LockError::Store { operation: "list the locks".to_owned(), attempts: 1, source };
+        let failed = |source| LockError::store("list the locks", source);
         let pages = self.engine.store.list(prefix, self.operator_timeout()).map_err(failed);
         LockList(pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed())
     }
@@ -136,7 +136,7 @@ fn failed(verb: &str, key: &Key, source: StoreError) -> LockError {
     if source.is_foreign() {
         return LockError::ForeignValue { key: key.to_string(), found: source.to_string() };
     }
-    LockError::Store { operation: format!("{verb} lock `{key}`"), attempts: 1, source }
+    LockError::store(format!("{verb} lock `{key}`"), source)
 }
 
 /// Yields the locks of [`LockManager::list`]. It is also a `Stream`. It ends after an error, and you can drop it at any time.

@@ -119,11 +119,7 @@ impl Engine {
                 Err(StoreError::transient("the lock was lost before the result was saved"))
             }
         };
-        resolving.await.map_err(|source| LockError::Store {
-            operation: format!("resolve `{key}`"),
-            attempts: 1,
-            source,
-        })
+        resolving.await.map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
 }
 
