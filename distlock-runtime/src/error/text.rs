@@ -19,8 +19,8 @@ impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LockError::Busy { key, holder, remaining, attempts, waited, held } => {
-                write!(f, "lock `{}` is {}", OneLine(key), By(holder, *remaining))?;
-                write!(f, "; gave up after {} in {}", Times(*attempts), Brief(*waited))?;
+                write!(f, "lock `{}` is {}", OneLine(key), by(holder, *remaining))?;
+                write!(f, "; gave up after {} in {}", times(*attempts), brief(*waited))?;
                 if let Some((first, others)) = held.split_first() {
                     write!(f, ", while this task holds `{}`", OneLine(first))?;
                     others.iter().take(7).try_for_each(|key| write!(f, ", `{}`", OneLine(key)))?;
@@ -30,7 +30,7 @@ impl fmt::Display for LockError {
                 Ok(())
             }
             LockError::Lost { key, reason, held_for } => {
-                write!(f, "lock `{}` was lost after {}: {reason}", OneLine(key), Brief(*held_for))
+                write!(f, "lock `{}` was lost after {}: {reason}", OneLine(key), brief(*held_for))
             }
             LockError::WouldDeadlock { key } => {
                 write!(f, "lock `{}` is already held by the calling task, which would wait for itself", OneLine(key))
@@ -65,15 +65,15 @@ impl fmt::Display for LockError {
                 OneLine(reason)
             ),
             LockError::InDoubt { key, owner, since, retry_after } => {
-                let age = Brief(wall_time().duration_since(*since).unwrap_or_default());
+                let age = brief(wall_time().duration_since(*since).unwrap_or_default());
                 write!(f, "`{}` is in doubt: {} began its work {age} ago, and saved no result; ", OneLine(key), OneLine(owner))?;
                 match retry_after {
-                    Some(left) => write!(f, "its effect may still appear, so try again in {}", Brief(*left)),
+                    Some(left) => write!(f, "its effect may still appear, so try again in {}", brief(*left)),
                     None => f.write_str("find out whether the work was done, and then `resolve` or `forget` the key"),
                 }
             }
             LockError::Store { operation, attempts, source } => {
-                write!(f, "could not {} ({}): {source}", OneLine(operation), Times(*attempts))
+                write!(f, "could not {} ({}): {source}", OneLine(operation), times(*attempts))
             }
             LockError::Overloaded { key, max_waiters } => write!(
                 f,
@@ -129,38 +129,23 @@ impl fmt::Display for LostReason {
 }
 
 /// By whom a lock is held, and for how long yet; or for whom it is kept.
-struct By<'a>(&'a str, Duration);
-
-impl fmt::Display for By<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            waiting if waiting.ends_with(", which waits for it") => write!(f, "kept for {}", OneLine(waiting)),
-            "" => f.write_str("busy, and its holder is no longer known"),
-            holder if holder.ends_with(", whose transaction is still open") => write!(f, "held by {}", OneLine(holder)),
-            holder => write!(f, "held by {} for another {}", OneLine(holder), Brief(self.1)),
-        }
+fn by(holder: &str, remaining: Duration) -> String {
+    match holder {
+        waiting if waiting.ends_with(", which waits for it") => format!("kept for {}", OneLine(waiting)),
+        "" => "busy, and its holder is no longer known".to_owned(),
+        _ if holder.ends_with(", whose transaction is still open") => format!("held by {}", OneLine(holder)),
+        _ => format!("held by {} for another {}", OneLine(holder), brief(remaining)),
     }
 }
 
 /// A duration as a person would say it: `21.4s`, `512ms`.
-pub(crate) struct Brief(pub(crate) Duration);
-
-impl fmt::Display for Brief {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let millis = self.0.as_millis();
-        if millis < 1_000 { write!(f, "{millis}ms") } else { write!(f, "{:.1}s", self.0.as_secs_f64()) }
-    }
+fn brief(duration: Duration) -> String {
+    let millis = duration.as_millis();
+    if millis < 1_000 { format!("{millis}ms") } else { format!("{:.1}s", duration.as_secs_f64()) }
 }
 
-struct Times(u32);
-
-impl fmt::Display for Times {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            1 => f.write_str("1 attempt"),
-            n => write!(f, "{n} attempts"),
-        }
-    }
+fn times(attempts: u32) -> String {
+    if attempts == 1 { "1 attempt".to_owned() } else { format!("{attempts} attempts") }
 }
 
 #[cfg(test)]
