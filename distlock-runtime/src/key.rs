@@ -160,19 +160,14 @@ impl fmt::Write for Encoder<'_> {
         for character in part.chars() {
             self.blank &= character.is_whitespace();
             if character == '%' || character.is_control() || Some(character) == self.next {
-                percent_encode(character, self.text);
+                for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                    write!(self.text, "%{byte:02X}")?;
+                }
             } else {
                 self.text.push(character);
             }
         }
         Ok(())
-    }
-}
-
-fn percent_encode(character: char, text: &mut String) {
-    for byte in character.encode_utf8(&mut [0; 4]).bytes() {
-        // Writing to a String can't fail.
-        let _ = write!(text, "%{byte:02X}");
     }
 }
 
@@ -183,11 +178,7 @@ pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
     if !key.bytes().any(|byte| matches!(byte, b'%' | b'}')) {
         return Cow::Borrowed(key);
     }
-    let mut text = String::with_capacity(key.len() + 8);
-    for character in key.chars() {
-        if matches!(character, '%' | '}') { percent_encode(character, &mut text) } else { text.push(character) }
-    }
-    Cow::Owned(text)
+    Cow::Owned(key.replace('%', "%25").replace('}', "%7D"))
 }
 
 /// Undoes [`encode_hash_tag`].
