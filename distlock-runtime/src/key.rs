@@ -228,6 +228,11 @@ impl Keys {
         &self.first
     }
 
+    /// The key with this index. A store may name any index, so one that is out of range stands for the first key.
+    pub(crate) fn at(&self, index: usize) -> &Key {
+        self.iter().nth(index).unwrap_or(&self.first)
+    }
+
     /// The key that was given first. It names the work of an idempotent call.
     pub(crate) fn given_first(&self) -> &Key {
         self.given.first().unwrap_or(&self.first)

@@ -343,8 +343,7 @@ impl Lease {
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
         let lease = self.roots().into_iter().find(|root| root.0.state.phase() == Phase::Lost(reason)).unwrap_or(self);
-        let keys = &lease.request().keys;
-        let key = keys.iter().nth(lease.0.lost_key.load(Ordering::Relaxed)).unwrap_or(keys.first());
+        let key = lease.request().keys.at(lease.0.lost_key.load(Ordering::Relaxed));
         LockError::Lost { key: key.to_string(), reason, held_for: lease.held_for() }
     }
 

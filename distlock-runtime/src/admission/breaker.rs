@@ -89,7 +89,7 @@ impl Breaker {
     /// Records the outcome of a request.
     pub(crate) fn record(self: &Arc<Self>, keys: &Keys, error: Option<&StoreError>) {
         match error {
-            Some(error) => self.record_key(keys.iter().nth(error.index()).unwrap_or(keys.first()), Some(error)),
+            Some(error) => self.record_key(keys.at(error.index()), Some(error)),
             // A refusal of several keys may have reached only some of their shards.
             None if keys.len() > 1 => {}
             None => self.record_key(keys.first(), None),

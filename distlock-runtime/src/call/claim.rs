@@ -189,7 +189,7 @@ impl Refused {
     }
 
     pub(super) fn into_no_lock(self, request: &Request, started: Time) -> NoLock {
-        let key = |index| request.keys.iter().nth(index).unwrap_or(request.keys.first()).to_string();
+        let key = |index| request.keys.at(index).to_string();
         // A caller that waited behind another one of its process hasn't asked by itself.
         let attempts = request.context.attempts().max(1);
         let source = match self {
