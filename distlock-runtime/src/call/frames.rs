@@ -23,6 +23,13 @@ struct Frame {
     task: Option<task::Id>,
 }
 
+impl Frame {
+    /// Returns the lease if it belongs to the calling task.
+    fn own_lease(&self) -> Option<Lease> {
+        (self.task == task::try_id()).then(|| self.lease.clone())
+    }
+}
+
 /// The calling task counts as the holder of a lock for as long as this exists.
 pub(super) struct Polling(());
 
@@ -82,14 +89,17 @@ impl HeldLocks {
 
 /// Whether this thread is inside a locked function.
 pub(super) fn any() -> bool {
-    FRAMES.try_with(|frames| !frames.borrow().is_empty()).unwrap_or(false)
+    read(|frames| !frames.is_empty())
 }
 
 /// The leases of the calling task, from the outermost to the innermost.
 pub(super) fn leases() -> Vec<Lease> {
-    let ours = |frame: &Frame| (frame.task == task::try_id()).then(|| frame.lease.clone());
-    // While a thread ends, nothing is held.
-    FRAMES.try_with(|frames| frames.borrow().iter().filter_map(ours).collect()).unwrap_or_default()
+    read(|frames| frames.iter().filter_map(Frame::own_lease).collect())
+}
+
+/// While a thread ends, nothing is held, and this returns the default.
+fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
+    FRAMES.try_with(|frames| look(&frames.borrow())).unwrap_or_default()
 }
 
 /// The innermost lease of the calling task that belongs to this engine and `is_wanted`.
@@ -97,7 +107,7 @@ pub(super) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Le
     let matches = |Frame { lease, task }: &&Frame| {
         lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
     };
-    FRAMES.try_with(|frames| frames.borrow().iter().rfind(matches).map(|frame| frame.lease.clone())).ok().flatten()
+    read(|frames| frames.iter().rfind(matches).map(|frame| frame.lease.clone()))
 }
 
 impl Lease {
@@ -117,10 +127,7 @@ impl Lease {
     /// # Ok(()) }
     /// ```
     pub fn current() -> Option<Lease> {
-        let innermost = |frames: &Vec<Frame>| {
-            frames.last().filter(|frame| frame.task == task::try_id()).map(|frame| frame.lease.clone())
-        };
-        FRAMES.try_with(|frames| innermost(&frames.borrow())).ok().flatten()
+        read(|frames| frames.last()?.own_lease())
     }
 }
 
