@@ -58,7 +58,6 @@ pub trait OrElse<R>: FnOnce(LockError) -> R {}
 impl<R, G: FnOnce(LockError) -> R> OrElse<R> for G {}
 
 /// What a call returns where its lock fails.
-#[allow(missing_debug_implementations)]
 pub struct Fallback<R, G> {
     given: G,
     failed: fn(G, LockError) -> R,
@@ -68,7 +67,6 @@ pub struct Fallback<R, G> {
 }
 
 /// How an idempotent call saves what its function returns, and reads it again.
-#[allow(missing_debug_implementations)]
 pub struct Saving<R> {
     pub(super) is_failure: fn(&R) -> bool,
     pub(super) write: fn(&R, &Lease) -> Option<String>,
@@ -91,7 +89,6 @@ pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
 }
 
 /// A body, and beside it the way to settle by a closure.
-#[allow(missing_debug_implementations)]
 pub struct BodyOrElse<F: Future, G>(pub(crate) F, pub(crate) Fallback<F::Output, G>);
 
 impl<F: Future, G> BodyOrElse<F, G> {

@@ -25,7 +25,6 @@ pub fn finish_on_drop<F: Future + Send + 'static>(started: Started, call: F) -> 
 }
 
 /// The future of [`finish_on_drop`]. It has no bounds, so that the compiler reports a missing one once.
-#[allow(missing_debug_implementations)]
 pub struct Finishing<F, T> {
     erased: AssertUnwindSafe<Erased<T>>,
     /// It is as unwind-safe as the call.

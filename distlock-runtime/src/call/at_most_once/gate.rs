@@ -29,7 +29,6 @@ use crate::store::StoreError;
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The gate of one call.
-#[allow(missing_debug_implementations)]
 pub struct Gate {
     /// `None` outside of a call. Then the gate never opens.
     attempt: Option<Arc<Attempt>>,
