@@ -1,6 +1,5 @@
 //! The record of a result, as a store keeps it. `docs/reference/formats.md` describes both formats.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -85,7 +84,7 @@ pub(super) fn read<T: DeserializeOwned>(saved: &str, request: &Request) -> Resul
     if saved != TOMBSTONE
         && let Some(reason) = record.difference(request).map_err(unreadable)?
     {
-        return Err(LockError::DifferentRequest { key: key(), reason: reason.into_owned() });
+        return Err(LockError::DifferentRequest { key: key(), reason });
     }
     record.result().map_err(unreadable)
 }
@@ -110,7 +109,7 @@ impl Record<'_> {
     }
 
     /// How `request` differs from the one that has saved this record, if it does.
-    pub(crate) fn difference(&self, request: &Request) -> Result<Option<Cow<'static, str>>, String> {
+    pub(crate) fn difference(&self, request: &Request) -> Result<Option<String>, String> {
         let format = self.get("format")?.unwrap_or(1);
         if format > FORMAT {
             return Err(format!("it has format {format}, which needs a newer version of distlock"));
@@ -118,9 +117,9 @@ impl Record<'_> {
         let (name, function) = (self.get::<String>("name")?, self.get::<String>("function")?);
         Ok(if !is_same_function(&request.identity, name.as_deref(), function.as_deref()) {
             Some(match (name, function) {
-                (Some(name), _) => format!("its name is {name:?}").into(),
+                (Some(name), _) => format!("its name is {name:?}"),
                 (_, Some(path)) => {
-                    format!("its function is {path:?}; if that was renamed, give this path as `name`").into()
+                    format!("its function is {path:?}; if that was renamed, give this path as `name`")
                 }
                 _ => "its function is unknown".into(),
             })
