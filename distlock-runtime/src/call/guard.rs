@@ -359,21 +359,12 @@ impl LockGuard {
         self.is_released = true;
     }
 
-    /// Moves all duties of this guard into a new one.
+    /// Moves all duties of this guard into a new one, while this one is dropped.
     fn take(&mut self) -> LockGuard {
-        LockGuard {
-            lease: self.lease.clone(),
-            call: self.call.engine.clone().enter_again(),
-            is_released: self.is_released,
-            is_reported: self.is_reported,
-            result: self.result.take(),
-            backup: self.backup.take(),
-            mark: self.mark.take(),
-            front: self.front.take(),
-            nested_locks: mem::take(&mut self.nested_locks),
-            added: self.added.take(),
-            counted: None,
-        }
+        let mut rest = LockGuard::new(self.call.engine.clone().enter_again(), self.lease.clone());
+        // The calling task stops being a holder now.
+        rest.counted = self.counted.take();
+        mem::replace(self, rest)
     }
 }
 
