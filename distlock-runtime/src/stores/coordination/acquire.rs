@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::attempt::{OnRefusal, Outcome};
+use super::attempt::OnRefusal;
 use super::{CoordinatedStore, Entry, Reply, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 
@@ -27,15 +27,13 @@ impl<S: Service> CoordinatedStore<S> {
         let outcomes = join_all(locks.iter().map(async |lock| self.attempt(lock, &stay(lock)).await)).await;
         let (mut granted, mut contended, mut others) = (Vec::new(), false, Vec::new());
         for (index, (lock, outcome)) in locks.iter().zip(outcomes).enumerate() {
-            match outcome {
-                Ok(Outcome::Granted { contended: is_contended }) => {
+            match outcome.map(|(acquired, _)| acquired) {
+                Ok(Acquired::Granted(grant)) => {
                     granted.push(lock);
-                    contended |= is_contended;
+                    contended |= grant.contended;
                 }
-                Ok(Outcome::Done(result)) => others.insert(0, Ok(Acquired::Done(result))),
-                Ok(Outcome::Refused { refusal, .. }) => {
-                    others.push(Ok(Acquired::Refused(Refusal { index, ..refusal })));
-                }
+                Ok(Acquired::Refused(refusal)) => others.push(Ok(Acquired::Refused(Refusal { index, ..refusal }))),
+                Ok(done) => others.insert(0, Ok(done)),
                 Err(error) => others.push(Err(error.at(index))),
             }
         }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use super::registry::Record;
 use super::{CoordinatedStore, Entry, First, Node, Reply, Service, State, View, rules};
 use crate::clock::Time;
-use crate::store::{Lock, Refusal, StoreError};
+use crate::store::{Acquired, Grant, Lock, StoreError};
 
 /// How often a step is repeated that has lost a race.
 pub(super) const ROUNDS: usize = 12;
@@ -20,17 +20,9 @@ pub(super) enum OnRefusal {
     Waiting(Entry),
 }
 
-pub(super) enum Outcome {
-    Granted {
-        contended: bool,
-    },
-    Refused {
-        refusal: Refusal,
-        /// When a node ahead may have expired. No watch tells of that.
-        recheck: Duration,
-    },
-    Done(String),
-}
+/// The answer, still without a fencing token. A refusal comes with the time after which a node ahead may have expired. No watch tells
+/// of that.
+type Outcome = (Acquired, Duration);
 
 enum Step {
     End(Outcome),
@@ -75,7 +67,7 @@ impl<S: Service> CoordinatedStore<S> {
         let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
         self.registry.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
-            return self.leave(lock, own, Outcome::Done(result)).await;
+            return self.leave(lock, own, (Acquired::Done(result), Duration::ZERO)).await;
         }
         let ahead = view.nodes.get(..position).unwrap_or_default();
         let remaining = self.observations.remaining(lock.key, ahead, Time::now());
@@ -91,7 +83,7 @@ impl<S: Service> CoordinatedStore<S> {
         // Looking three times per ttl finds a holder's last renewal soon enough.
         let recheck =
             |(entry, left): &(&Entry, Duration)| if entry.ttl.is_zero() { *left } else { (entry.ttl / 3).min(*left) };
-        let refused = Outcome::Refused { refusal, recheck: entries.iter().map(recheck).min().unwrap_or_default() };
+        let refused = (Acquired::Refused(refusal), entries.iter().map(recheck).min().unwrap_or_default());
         match stay {
             OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
             OnRefusal::Reserving(entry)
@@ -165,7 +157,7 @@ impl<S: Service> CoordinatedStore<S> {
             record.wrote(node);
             record.is_granted = true;
         });
-        Outcome::Granted { contended }
+        (Acquired::Granted(Grant { fencing_token: None, contended }), Duration::ZERO)
     }
 }
 

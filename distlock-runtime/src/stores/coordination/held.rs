@@ -2,11 +2,11 @@
 
 use futures_util::future::try_join_all;
 
-use super::attempt::{OnRefusal, Outcome, ROUNDS, races};
+use super::attempt::{OnRefusal, ROUNDS, races};
 use super::registry::Record;
 use super::{CoordinatedStore, Node, Reply, Service};
 use crate::clock::Time;
-use crate::store::{Lock, LockMode, Released, Renewed, StoreError, is_mark};
+use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError, is_mark};
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
@@ -130,7 +130,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Saves a result if its key is free and has none.
     async fn lock_and_save(&self, lock: &Lock<'_>) -> Reply<bool> {
         let plain = &Lock { mode: LockMode::Exclusive, idempotent: true, ..*lock };
-        let is_ours = matches!(self.attempt(plain, &OnRefusal::Never).await?, Outcome::Granted { .. });
+        let is_ours = matches!(self.attempt(plain, &OnRefusal::Never).await?.0, Acquired::Granted(_));
         Ok(is_ours && self.release_one(lock).await?.held)
     }
 

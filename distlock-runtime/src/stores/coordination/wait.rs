@@ -10,7 +10,7 @@ use futures_util::future::select;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::attempt::{OnRefusal, Outcome};
+use super::attempt::OnRefusal;
 use super::{CoordinatedStore, Entry, Reply, Service};
 use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
 use crate::stores::wait::ask_until_granted;
@@ -57,14 +57,13 @@ impl<S: Service> CoordinatedStore<S> {
     async fn ask_in_queue(&self, lock: &Lock<'_>) -> Reply<(Acquired, Duration)> {
         let ttl = Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(SHORTEST_TTL));
         let entry = || OnRefusal::Waiting(Entry::waiting(lock, ttl, waiter_timeout(lock)));
-        Ok(match self.attempt(lock, &if S::HAS_QUEUE { entry() } else { OnRefusal::Never }).await? {
+        let (mut acquired, recheck) =
+            self.attempt(lock, &if S::HAS_QUEUE { entry() } else { OnRefusal::Never }).await?;
+        if let Acquired::Granted(grant) = acquired {
             // Without a queue, nobody can tell whether others wait.
-            Outcome::Granted { contended } => {
-                (self.granted(Some(lock), contended || !S::HAS_QUEUE).await?, Duration::ZERO)
-            }
-            Outcome::Done(result) => (Acquired::Done(result), Duration::ZERO),
-            Outcome::Refused { refusal, recheck } => (Acquired::Refused(refusal), recheck),
-        })
+            acquired = self.granted(Some(lock), grant.contended || !S::HAS_QUEUE).await?;
+        }
+        Ok((acquired, recheck))
     }
 
     fn until_heartbeat(&self, lock: &Lock<'_>) -> Duration {
