@@ -86,9 +86,7 @@ impl<S: Service> CoordinatedStore<S> {
         let refused = (Acquired::Refused(refusal), entries.iter().map(recheck).min().unwrap_or_default());
         match stay {
             OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
-            OnRefusal::Reserving(entry)
-                if rules::is_shared_by_others(ahead.iter().map(|node| &node.entry), lock.mode) =>
-            {
+            OnRefusal::Reserving(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
                 self.stay(lock, own, entry, &view, refused).await
             }
             _ => self.leave(lock, own, refused).await,

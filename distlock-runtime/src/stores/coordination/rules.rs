@@ -22,21 +22,20 @@ pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
 
 /// Who keeps a caller from the lock, among the entries ahead of it. Each comes with the time that it has left.
 pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Refusal> {
-    let fits = |entries: &[&(&Entry, Duration)]| {
+    let fits = |entries: &[(&Entry, Duration)]| {
         admitted(entries.iter().map(|(entry, _)| entry.mode).chain([mode])) > entries.len()
     };
-    let all: Vec<_> = ahead.iter().collect();
-    if fits(&all) {
+    if fits(ahead) {
         return None;
     }
-    let front = admitted(all.iter().map(|(entry, _)| entry.mode));
-    let holders: Vec<_> = ahead.iter().take(front).filter(|(entry, _)| !entry.waits()).collect();
+    let front = admitted(ahead.iter().map(|(entry, _)| entry.mode));
+    let holders: Vec<_> = ahead.iter().copied().take(front).filter(|(entry, _)| !entry.waits()).collect();
     if fits(&holders) {
         let (waiter, remaining) = ahead.iter().enumerate().find(|(at, (entry, _))| *at >= front || entry.waits())?.1;
         return Some(Refusal::by(format!("{}, which waits for it", waiter.owner), *remaining));
     }
     // One permit is enough for the next caller. A writer needs all readers to leave.
-    let by_end = |holder: &&&(&Entry, Duration)| holder.1;
+    let by_end = |holder: &&(&Entry, Duration)| holder.1;
     let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
     let (holder, remaining) =
         if is_alike { holders.iter().min_by_key(by_end) } else { holders.iter().max_by_key(by_end) }?;
@@ -44,8 +43,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
 }
 
 /// Whether callers of another mode share the lock. They may come and go without end.
-pub(super) fn is_shared_by_others<'a>(entries: impl IntoIterator<Item = &'a Entry>, mode: LockMode) -> bool {
-    entries.into_iter().any(|entry| entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode))
+pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
+    ahead.iter().any(|(entry, _)| entry.state == State::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode))
 }
 
 #[cfg(test)]
