@@ -10,19 +10,18 @@ use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError, is_m
 
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn renew_one(&self, lock: &Lock<'_>) -> Reply<Renewed> {
-        if is_mark(lock.key) && lock.save.is_some_and(|save| save.late) {
+        let is_late = lock.save.is_some_and(|save| save.late);
+        let is_extended = if is_late && is_mark(lock.key) {
             // Nobody waits for the key of a mark, so this needs no reads before.
-            let is_saved = Box::pin(self.lock_and_save(lock)).await?;
-            return Ok(if is_saved { Renewed::Extended } else { Renewed::Lost });
-        }
-        self.keep_for_result(lock);
-        let renewed = self.rewrite(lock, lock.save.is_some()).await?;
-        if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
-            return Err(StoreError::revoked());
-        }
-        let is_extended = renewed.is_some()
-            || self.is_saved(lock).await?
-            || lock.save.is_some_and(|save| save.late) && Box::pin(self.save_late(lock)).await?;
+            Box::pin(self.lock_and_save(lock)).await?
+        } else {
+            self.keep_for_result(lock);
+            let renewed = self.rewrite(lock, lock.save.is_some()).await?;
+            if lock.save.is_none() && renewed.as_ref().is_some_and(|node| node.entry.is_revoked) {
+                return Err(StoreError::revoked());
+            }
+            renewed.is_some() || self.is_saved(lock).await? || is_late && Box::pin(self.save_late(lock)).await?
+        };
         Ok(if is_extended { Renewed::Extended } else { Renewed::Lost })
     }
 
