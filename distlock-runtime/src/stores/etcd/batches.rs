@@ -19,7 +19,16 @@ const MOST_BYTES: usize = 1 << 20;
 pub(super) struct Scope {
     key: u64,
     node: Option<u64>,
-    creates: bool,
+    pub(super) kind: Kind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Renewals have a queue of their own, so that they wait for no other request. Each compares the revision of its node, so they may
+    /// also overtake each other.
+    Renewal,
+    Creation,
+    Other,
 }
 
 pub(super) struct Queued<T> {
@@ -34,11 +43,11 @@ pub(super) struct Queue<T>([VecDeque<Queued<T>>; 2]);
 
 impl Scope {
     pub(super) fn key(key: &str) -> Scope {
-        Scope { key: hash(key), node: None, creates: false }
+        Scope { key: hash(key), node: None, kind: Kind::Other }
     }
 
     pub(super) fn new_node(key: &str) -> Scope {
-        Scope { creates: true, ..Scope::key(key) }
+        Scope { kind: Kind::Creation, ..Scope::key(key) }
     }
 
     pub(super) fn node(key: &str, name: &str) -> Scope {
@@ -79,7 +88,7 @@ impl<T> Queue<T> {
 
     pub(super) fn push(&mut self, request: Queued<T>) {
         let [others, creations] = &mut self.0;
-        if request.scope.creates { creations } else { others }.push_back(request);
+        if request.scope.kind == Kind::Creation { creations } else { others }.push_back(request);
     }
 
     /// Takes the next batch. It is empty if every request conflicts with one in flight.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::batches::{Queued, Scope};
+use super::batches::{Kind, Queued, Scope};
 use super::client::{Client, lacks_lease};
 use super::layout::Layout;
 use super::leases::Leases;
 use super::messages::{Op, TxnAnswer};
-use super::sender::{Kind, Request, Sender};
+use super::sender::{Request, Sender};
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 
@@ -32,26 +32,26 @@ pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
 impl Requests {
     pub(super) fn new(client: Arc<Client>, layout: Layout) -> Requests {
         let sender = Arc::new(Sender::new(client.clone()));
-        let [renewals, others] = [Kind::Renewal, Kind::Other].map(|kind| {
+        let [renewals, others] = std::array::from_fn(|_| {
             let (requests, queue) = mpsc::unbounded_channel();
-            client.runtime.spawn(sender.clone().run(kind, queue));
+            client.runtime.spawn(sender.clone().run(queue));
             requests
         });
         Requests { sender, leases: Leases::new(client.clone()), client, layout, renewals, others }
     }
 
-    pub(super) async fn send(&self, kind: Kind, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
-        match self.send_once(kind, scope, operations.clone(), time).await {
+    pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
+        match self.send_once(scope, operations.clone(), time).await {
             Err(error) if lacks_lease(&error) => {
                 self.leases.forget();
-                self.send_once(kind, scope, operations, time).await
+                self.send_once(scope, operations, time).await
             }
             answer => answer,
         }
     }
 
     /// The grant and the transaction each have `time`.
-    async fn send_once(&self, kind: Kind, scope: Scope, mut operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
+    async fn send_once(&self, scope: Scope, mut operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
         let late = || StoreError::unanswered(format!("{} did not answer within {time:?}", self.client.target));
         let mut reserved = Vec::new();
         for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
@@ -65,7 +65,7 @@ impl Requests {
             listings.extend(lease.last_hour.map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)));
         }
         let (request, answer) = Request::new(scope, operations, listings, time);
-        let queue = if kind == Kind::Renewal { &self.renewals } else { &self.others };
+        let queue = if scope.kind == Kind::Renewal { &self.renewals } else { &self.others };
         // If the thread has ended, the answer says so.
         drop(queue.send(request));
         let answer = timeout(time, answer).await.map_err(|_| late())?;

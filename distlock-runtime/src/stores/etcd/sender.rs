@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use super::batches::{Queue, Queued, Scope};
+use super::batches::{Kind, Queue, Queued, Scope};
 use super::client::{Client, lacks_lease};
 use super::messages::{Op, Txn, TxnAnswer};
 use crate::clock::Time;
@@ -34,14 +34,6 @@ pub(super) struct Sender {
     client: Arc<Client>,
     /// When a transaction last ended without an answer, in nanoseconds.
     last_unanswered: AtomicU64,
-}
-
-/// Renewals have a queue of their own, so that they wait for no other request. Each compares the revision of its node, so they may also
-/// overtake each other.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Renewal,
-    Other,
 }
 
 pub(super) struct Request {
@@ -77,12 +69,12 @@ impl Sender {
     }
 
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
-    pub(super) async fn run(self: Arc<Self>, kind: Kind, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
+    pub(super) async fn run(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
         let (mut queue, mut flights, mut scopes) = (Queue::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
         let mut overdue = Instant::now();
         for number in 0.. {
             std::iter::from_fn(|| requests.try_recv().ok()).for_each(|request| queue.push(request));
-            let in_flight = scopes.iter().map(|(_, scope)| *scope).filter(|_| kind != Kind::Renewal);
+            let in_flight = scopes.iter().map(|(_, scope)| *scope).filter(|scope| scope.kind != Kind::Renewal);
             let has_room = flights.len() < IN_FLIGHT || Instant::now() >= overdue;
             let batch = if has_room { queue.next_batch(in_flight) } else { Vec::new() };
             if !batch.is_empty() {

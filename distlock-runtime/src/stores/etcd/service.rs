@@ -8,14 +8,13 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::batches::Scope;
+use super::batches::{Kind, Scope};
 use super::client::Client;
 use super::layout::Layout;
 use super::leases::revoke_overdue;
 use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
 use super::operator;
 use super::requests::{Requests, put};
-use super::sender::Kind;
 use crate::LockError;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
@@ -47,7 +46,7 @@ impl Etcd {
     }
 
     async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
-        self.requests.send(Kind::Other, scope, operations, time).await
+        self.requests.send(scope, operations, time).await
     }
 
     /// The reads of a view. A shared transaction carries only short results, and tells whether there is a long one.
@@ -84,10 +83,11 @@ impl Etcd {
         let save = lock.save.map(|save| put(self.layout.result(lock.key).key, save.result.to_owned(), save.keep));
         let long = lock.save.filter(|save| save.result.len() > SHORT_RESULT);
         let mark = long.map(|save| put(self.layout.long_mark(lock.key).key, String::new(), save.keep));
-        let scope = if save.is_some() { Scope::key(lock.key) } else { Scope::node(lock.key, &node.name) };
+        let mut scope = if save.is_some() { Scope::key(lock.key) } else { Scope::node(lock.key, &node.name) };
+        scope.kind = kind;
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
         let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).chain(mark).collect(), Vec::new());
-        let mut answer = self.requests.send(kind, scope, vec![txn], lock.timeout).await?;
+        let mut answer = self.requests.send(scope, vec![txn], lock.timeout).await?;
         Ok(answer.take_nested(0).succeeded.then(|| answer.revision()))
     }
 }
