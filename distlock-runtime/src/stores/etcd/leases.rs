@@ -33,6 +33,7 @@ const SLOW_GRANT: Duration = Duration::from_secs(2);
 
 pub(super) struct Leases {
     client: Arc<Client>,
+    layout: Layout,
     /// By their length in seconds, and whether they are listed.
     latest: Mutex<HashMap<(i64, bool), Shared>>,
 }
@@ -54,16 +55,23 @@ struct Shared {
 #[derive(Clone)]
 pub(super) struct Grant(watch::Receiver<Option<Reply<Lease>>>);
 
+pub(super) struct Hour {
+    number: i64,
+    /// That of the key whose lease measures the hour, or 0 if the hour is over.
+    revision: i64,
+    first_seen: Time,
+}
+
 impl Leases {
-    pub(super) fn new(client: Arc<Client>) -> Leases {
-        Leases { client, latest: Mutex::default() }
+    pub(super) fn new(client: Arc<Client>, layout: Layout) -> Leases {
+        Leases { client, layout, latest: Mutex::default() }
     }
 
     /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
-    pub(super) fn reserve(&self, ttl: Duration, name: &str, layout: &Layout, time: Duration) -> Grant {
+    pub(super) fn reserve(self: &Arc<Self>, ttl: Duration, name: &str, time: Duration) -> Grant {
         let now = Time::now();
         let lease = seconds(ttl, is_mark(name));
-        let class = (lease, layout.is_result(name) || lease > HOUR);
+        let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
         let most_keys = if self.client.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
         let is_usable = |shared: &&mut Shared| {
@@ -76,19 +84,19 @@ impl Leases {
             shared.keys += 1;
             return shared.grant.clone();
         }
-        let grant = self.ask(class, layout.clone(), time.max(SLOW_GRANT));
+        let grant = self.ask(class, time.max(SLOW_GRANT));
         latest.retain(|(seconds, _), shared| now.saturating_since(shared.asked) < length(*seconds));
         // The listing is a key of the lease, too.
         latest.insert(class, Shared { grant: grant.clone(), asked: now, keys: 1 + u32::from(class.1) });
         grant
     }
 
-    fn ask(&self, (seconds, is_listed): (i64, bool), layout: Layout, time: Duration) -> Grant {
+    fn ask(self: &Arc<Self>, (seconds, is_listed): (i64, bool), time: Duration) -> Grant {
         let (sender, receiver) = watch::channel(None);
-        let client = self.client.clone();
+        let leases = self.clone();
         self.client.runtime.spawn(async move {
-            let hour = async { if is_listed { read_hour(&client, &layout, time).await.map(Some) } else { Ok(None) } };
-            let lease = try_join(grant(&client, seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
+            let hour = async { if is_listed { leases.read_hour(time).await.map(Some) } else { Ok(None) } };
+            let lease = try_join(leases.grant(seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
                 id,
                 last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
             });
@@ -100,6 +108,46 @@ impl Leases {
     /// Somebody has revoked a lease.
     pub(super) fn forget(&self) {
         self.latest.lock().clear();
+    }
+
+    async fn grant(&self, seconds: i64, time: Duration) -> Reply<Granted> {
+        self.client.call("/etcdserverpb.Lease/LeaseGrant", &LeaseRequest { number: seconds }, time).await
+    }
+
+    async fn read_hour(&self, time: Duration) -> Reply<Hour> {
+        let read = Txn::of(vec![self.layout.hours().get(), self.layout.hour().get()]);
+        let mut answer = self.client.txn(&read, time).await?;
+        let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
+        let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
+        Ok(Hour { number, revision, first_seen: Time::now() })
+    }
+
+    /// Begins the next hour if the last one is over, and revokes the leases that are overdue. Restarts prolong the lease of an hour, too. So an
+    /// hour is also over once this process has `seen` it for that long.
+    pub(super) async fn revoke_overdue(&self, seen: &mut Option<Hour>, time: Duration) -> Reply<()> {
+        let found = self.read_hour(time).await?;
+        seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
+        let Hour { number: mut hour, revision, first_seen } = *seen.get_or_insert(found);
+        if revision == 0 || Time::now().saturating_since(first_seen).as_secs() >= HOUR.unsigned_abs() {
+            let lease = self.grant(HOUR, time).await?.id;
+            let success = vec![
+                Op::put(self.layout.hour().key, String::new(), lease),
+                Op::put(self.layout.hours().key, String::new(), 0),
+            ];
+            let next = Txn { compare: vec![self.layout.hour().has_revision(revision)], success, failure: Vec::new() };
+            hour += i64::from(self.client.txn(&next, time).await?.succeeded);
+        }
+        for listed in self.client.get(self.layout.long_leases_until(hour), time).await? {
+            match self
+                .client
+                .call("/etcdserverpb.Lease/LeaseRevoke", &LeaseRequest { number: listed.lease }, time)
+                .await
+            {
+                Err(error) if lacks_lease(&error) => {}
+                revoked => revoked?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -122,52 +170,6 @@ fn seconds(ttl: Duration, is_mark: bool) -> i64 {
     let shared = (ttl / 10).min(Duration::from_secs(10)).max(least).max(Duration::from_millis(500));
     let step = 1 << (shared.as_secs() / 2).max(1).ilog2();
     i64::try_from(ttl.saturating_add(shared).as_millis().div_ceil(1_000) / step * step).unwrap_or(i64::MAX)
-}
-
-async fn grant(client: &Client, seconds: i64, time: Duration) -> Reply<Granted> {
-    client.call("/etcdserverpb.Lease/LeaseGrant", &LeaseRequest { number: seconds }, time).await
-}
-
-pub(super) struct Hour {
-    number: i64,
-    /// That of the key whose lease measures the hour, or 0 if the hour is over.
-    revision: i64,
-    first_seen: Time,
-}
-
-async fn read_hour(client: &Client, layout: &Layout, time: Duration) -> Reply<Hour> {
-    let read = Txn::of(vec![layout.hours().get(), layout.hour().get()]);
-    let mut answer = client.txn(&read, time).await?;
-    let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
-    let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
-    Ok(Hour { number, revision, first_seen: Time::now() })
-}
-
-/// Begins the next hour if the last one is over, and revokes the leases that are overdue. Restarts prolong the lease of an hour, too. So an
-/// hour is also over once this process has `seen` it for that long.
-pub(super) async fn revoke_overdue(
-    client: &Client,
-    layout: &Layout,
-    seen: &mut Option<Hour>,
-    time: Duration,
-) -> Reply<()> {
-    let found = read_hour(client, layout, time).await?;
-    seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
-    let Hour { number: mut hour, revision, first_seen } = *seen.get_or_insert(found);
-    if revision == 0 || Time::now().saturating_since(first_seen).as_secs() >= HOUR.unsigned_abs() {
-        let lease = grant(client, HOUR, time).await?.id;
-        let success =
-            vec![Op::put(layout.hour().key, String::new(), lease), Op::put(layout.hours().key, String::new(), 0)];
-        let next = Txn { compare: vec![layout.hour().has_revision(revision)], success, failure: Vec::new() };
-        hour += i64::from(client.txn(&next, time).await?.succeeded);
-    }
-    for listed in client.get(layout.long_leases_until(hour), time).await? {
-        match client.call("/etcdserverpb.Lease/LeaseRevoke", &LeaseRequest { number: listed.lease }, time).await {
-            Err(error) if lacks_lease(&error) => {}
-            revoked => revoked?,
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(super) struct Requests {
     pub(super) sender: Arc<Sender>,
     client: Arc<Client>,
     layout: Layout,
-    leases: Leases,
+    pub(super) leases: Arc<Leases>,
     renewals: mpsc::UnboundedSender<Queued<Request>>,
     others: mpsc::UnboundedSender<Queued<Request>>,
 }
@@ -37,7 +37,14 @@ impl Requests {
             client.runtime.spawn(sender.clone().run(queue));
             requests
         });
-        Requests { sender, leases: Leases::new(client.clone()), client, layout, renewals, others }
+        Requests {
+            sender,
+            leases: Arc::new(Leases::new(client.clone(), layout.clone())),
+            client,
+            layout,
+            renewals,
+            others,
+        }
     }
 
     pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
@@ -56,7 +63,7 @@ impl Requests {
         let mut reserved = Vec::new();
         for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
-            reserved.push((self.leases.reserve(ttl, &put.key, &self.layout, time), put));
+            reserved.push((self.leases.reserve(ttl, &put.key, time), put));
         }
         let mut listings = Vec::new();
         for (grant, put) in reserved {

@@ -11,7 +11,6 @@ use tracing::debug;
 use super::batches::{Kind, Scope};
 use super::client::Client;
 use super::layout::Layout;
-use super::leases::revoke_overdue;
 use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
 use super::operator;
 use super::requests::{Requests, put};
@@ -213,7 +212,7 @@ impl Service for Etcd {
     async fn maintain(&self) {
         let mut hour = None;
         loop {
-            if let Err(error) = revoke_overdue(&self.client, &self.layout, &mut hour, MAINTENANCE / 20).await {
+            if let Err(error) = self.requests.leases.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
                 debug!(target: "distlock", %error, "overdue leases were not revoked");
             }
             sleep(MAINTENANCE).await;
