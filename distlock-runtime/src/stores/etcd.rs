@@ -12,22 +12,54 @@ mod messages;
 
 use std::sync::Arc;
 
-use self::service::Etcd;
+use tokio::sync::mpsc;
+
+use self::batches::Queued;
+use self::client::Client;
+use self::layout::Layout;
+use self::leases::Leases;
+use self::sender::{Request, Sender};
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::{PREFIX, StoreConfig};
 use super::coordination::CoordinatedStore;
+use super::downloads::Downloads;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
+use crate::task::IoThread;
 
 const PORT: u16 = 2379;
+
+struct Etcd {
+    client: Arc<Client>,
+    layout: Layout,
+    sender: Arc<Sender>,
+    leases: Arc<Leases>,
+    renewals: mpsc::UnboundedSender<Queued<Request>>,
+    others: mpsc::UnboundedSender<Queued<Request>>,
+    downloads: Downloads,
+    _thread: IoThread,
+}
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("etcd", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
-    Ok(Arc::new(CoordinatedStore::new(Etcd::new(read(config)?, config.prefix().unwrap_or(PREFIX).to_owned())?)))
+    let target = read(config)?;
+    let layout = Layout { prefix: config.prefix().unwrap_or(PREFIX).to_owned() };
+    let thread = IoThread::start("distlock-etcd").map_err(|error| LockError::no_thread("the store", &error))?;
+    let client = Arc::new(Client::new(target, layout.base(), thread.runtime.clone()));
+    let sender = Arc::new(Sender::new(client.clone()));
+    let leases = Arc::new(Leases::new(client.clone(), layout.clone()));
+    let [renewals, others] = std::array::from_fn(|_| {
+        let (requests, queue) = mpsc::unbounded_channel();
+        client.runtime.spawn(sender.clone().run(queue));
+        requests
+    });
+    let etcd =
+        Etcd { client, layout, sender, leases, renewals, others, downloads: Downloads::default(), _thread: thread };
+    Ok(Arc::new(CoordinatedStore::new(etcd)))
 }
 
 fn read(config: &StoreConfig) -> Result<Target, LockError> {

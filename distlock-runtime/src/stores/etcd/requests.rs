@@ -1,52 +1,23 @@
 //! The way of a request: it gets its leases, and then joins a queue of the sender.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::batches::{Kind, Queued, Scope};
-use super::client::{Client, lacks_lease};
-use super::layout::Layout;
-use super::leases::Leases;
+use super::Etcd;
+use super::batches::{Kind, Scope};
+use super::client::lacks_lease;
 use super::messages::{Op, TxnAnswer};
-use super::sender::{Request, Sender};
+use super::sender::Request;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-
-pub(super) struct Requests {
-    pub(super) sender: Arc<Sender>,
-    client: Arc<Client>,
-    layout: Layout,
-    pub(super) leases: Arc<Leases>,
-    renewals: mpsc::UnboundedSender<Queued<Request>>,
-    others: mpsc::UnboundedSender<Queued<Request>>,
-}
 
 /// Writes a key that must last for `ttl`. Until the request has its leases, the put has the milliseconds in place of one.
 pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
     Op::put(key, value, i64::try_from(ttl.as_millis() + 1).unwrap_or(i64::MAX))
 }
 
-impl Requests {
-    pub(super) fn new(client: Arc<Client>, layout: Layout) -> Requests {
-        let sender = Arc::new(Sender::new(client.clone()));
-        let [renewals, others] = std::array::from_fn(|_| {
-            let (requests, queue) = mpsc::unbounded_channel();
-            client.runtime.spawn(sender.clone().run(queue));
-            requests
-        });
-        Requests {
-            sender,
-            leases: Arc::new(Leases::new(client.clone(), layout.clone())),
-            client,
-            layout,
-            renewals,
-            others,
-        }
-    }
-
+impl Etcd {
     pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
             Err(error) if lacks_lease(&error) => {

@@ -9,45 +9,17 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::batches::{Kind, Scope};
-use super::client::Client;
-use super::layout::Layout;
 use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
-use super::operator;
-use super::requests::{Requests, put};
-use crate::LockError;
+use super::requests::put;
+use super::{Etcd, operator};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, Stored, View};
-use crate::stores::downloads::Downloads;
 use crate::stores::net::http2::STREAM_WINDOW;
-use crate::stores::net::target::Target;
-use crate::task::IoThread;
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
-pub(super) struct Etcd {
-    client: Arc<Client>,
-    layout: Layout,
-    requests: Requests,
-    downloads: Downloads,
-    _thread: IoThread,
-}
-
 impl Etcd {
-    pub(super) fn new(target: Target, prefix: String) -> Result<Etcd, LockError> {
-        let (thread, layout) = (
-            IoThread::start("distlock-etcd").map_err(|error| LockError::no_thread("the store", &error))?,
-            Layout { prefix },
-        );
-        let client = Arc::new(Client::new(target, layout.base(), thread.runtime.clone()));
-        let requests = Requests::new(client.clone(), layout.clone());
-        Ok(Etcd { client, layout, requests, downloads: Downloads::default(), _thread: thread })
-    }
-
-    async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
-        self.requests.send(scope, operations, time).await
-    }
-
     /// The reads of a view. A shared transaction carries only short results, and tells whether there is a long one.
     fn reads(&self, lock: &Lock<'_>) -> impl Iterator<Item = Op> {
         let result = lock.idempotent.then(|| {
@@ -86,7 +58,7 @@ impl Etcd {
         scope.kind = kind;
         let unchanged = Range::of(node.name.clone()).has_revision(revision(&node.version));
         let txn = Op::when(vec![unchanged], [change].into_iter().chain(save).chain(mark).collect(), Vec::new());
-        let mut answer = self.requests.send(scope, vec![txn], lock.timeout).await?;
+        let mut answer = self.send(scope, vec![txn], lock.timeout).await?;
         Ok(answer.take_nested(0).succeeded.then(|| answer.revision()))
     }
 }
@@ -206,13 +178,13 @@ impl Service for Etcd {
     }
 
     fn is_settled(&self, since: Time) -> bool {
-        self.requests.sender.has_answered_all(since)
+        self.sender.has_answered_all(since)
     }
 
     async fn maintain(&self) {
         let mut hour = None;
         loop {
-            if let Err(error) = self.requests.leases.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
+            if let Err(error) = self.leases.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
                 debug!(target: "distlock", %error, "overdue leases were not revoked");
             }
             sleep(MAINTENANCE).await;
