@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use prost::Message;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Etcd;
-use super::batches::{Kind, Scope};
+use super::batches::{Kind, Queued, Scope};
 use super::client::lacks_lease;
 use super::messages::{Op, TxnAnswer};
 use super::sender::Request;
@@ -42,11 +44,14 @@ impl Etcd {
             put.lease = lease.id;
             listings.extend(lease.last_hour.map(|hour| (self.layout.long_lease(hour, lease.id), lease.id)));
         }
-        let (request, answer) = Request::new(scope, operations, listings, time);
+        let (answer, answered) = oneshot::channel();
+        let operation_count = operations.len() + listings.len();
+        let bytes = operations.iter().map(Message::encoded_len).sum();
+        let request = Request { operations, listings, timeout: time, answer };
         let queue = if scope.kind == Kind::Renewal { &self.renewals } else { &self.others };
         // If the thread has ended, the answer says so.
-        drop(queue.send(request));
-        let answer = timeout(time, answer).await.map_err(|_| late())?;
+        drop(queue.send(Queued { scope, operation_count, bytes, request }));
+        let answer = timeout(time, answered).await.map_err(|_| late())?;
         answer.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
-use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -37,26 +36,11 @@ pub(super) struct Sender {
 }
 
 pub(super) struct Request {
-    operations: Vec<Op>,
+    pub(super) operations: Vec<Op>,
     /// The keys that list the leases of these operations, each with its lease. A transaction may write a key only once.
-    listings: Vec<(String, i64)>,
-    timeout: Duration,
-    answer: oneshot::Sender<Reply<TxnAnswer>>,
-}
-
-impl Request {
-    pub(super) fn new(
-        scope: Scope,
-        operations: Vec<Op>,
-        listings: Vec<(String, i64)>,
-        timeout: Duration,
-    ) -> (Queued<Request>, oneshot::Receiver<Reply<TxnAnswer>>) {
-        let (answer, answered) = oneshot::channel();
-        let operation_count = operations.len() + listings.len();
-        let bytes = operations.iter().map(Message::encoded_len).sum();
-        let request = Request { operations, listings, timeout, answer };
-        (Queued { scope, operation_count, bytes, request }, answered)
-    }
+    pub(super) listings: Vec<(String, i64)>,
+    pub(super) timeout: Duration,
+    pub(super) answer: oneshot::Sender<Reply<TxnAnswer>>,
 }
 
 impl Sender {
