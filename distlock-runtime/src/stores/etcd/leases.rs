@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::client::{Client, lacks_lease};
 use super::layout::Layout;
-use super::messages::{Granted, LeaseRequest, Op, Txn};
+use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
 use crate::store::{StoreError, is_mark};
 use crate::stores::coordination::Reply;
@@ -111,7 +111,7 @@ impl Leases {
     }
 
     async fn grant(&self, seconds: i64, time: Duration) -> Reply<Granted> {
-        self.client.call("/etcdserverpb.Lease/LeaseGrant", &LeaseRequest { number: seconds }, time).await
+        self.client.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time).await
     }
 
     async fn read_hour(&self, time: Duration) -> Reply<Hour> {
@@ -138,11 +138,7 @@ impl Leases {
             hour += i64::from(self.client.txn(&next, time).await?.succeeded);
         }
         for listed in self.client.get(self.layout.long_leases_until(hour), time).await? {
-            match self
-                .client
-                .call("/etcdserverpb.Lease/LeaseRevoke", &LeaseRequest { number: listed.lease }, time)
-                .await
-            {
+            match self.client.call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time).await {
                 Err(error) if lacks_lease(&error) => {}
                 revoked => revoked?,
             }

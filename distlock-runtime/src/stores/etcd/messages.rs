@@ -1,5 +1,6 @@
 //! The parts of etcd's v3 API that distlock uses. A `oneof` is a set of optional fields, which is the same on the wire.
-//! `()` stands for a message of which distlock uses no field.
+//! `()` stands for a message of which distlock uses no field, and `i64` for one whose first field is a number: the seconds of
+//! a lease to grant, or the id of one to revoke or to look at.
 
 use prost::Message;
 
@@ -117,13 +118,6 @@ pub(super) struct TxnAnswer {
     pub(super) succeeded: bool,
     #[prost(message, repeated, tag = "3")]
     pub(super) answers: Vec<OpAnswer>,
-}
-
-/// The seconds of a lease to grant, or the id of one to revoke or to look at.
-#[derive(Message)]
-pub(super) struct LeaseRequest {
-    #[prost(int64, tag = "1")]
-    pub(super) number: i64,
 }
 
 #[derive(Message)]

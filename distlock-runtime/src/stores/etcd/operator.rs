@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::client::Client;
 use super::layout::Layout;
-use super::messages::{Alarms, LeaseRequest, Members, Range, Status, TimeToLive, Txn};
+use super::messages::{Alarms, Members, Range, Status, TimeToLive, Txn};
 use crate::store::{Cause, Finding, SavedResult};
 use crate::stores::coordination::{Listed, Reply};
 
@@ -53,8 +53,7 @@ pub(super) async fn results(
 
 /// etcd rounds the rest of a lease down, so this adds a second.
 pub(super) async fn saved(client: &Client, lease: i64, time: Duration) -> Reply<SavedResult> {
-    let left: TimeToLive =
-        client.call("/etcdserverpb.Lease/LeaseTimeToLive", &LeaseRequest { number: lease }, time).await?;
+    let left: TimeToLive = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, time).await?;
     Ok(SavedResult::lasting((lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1))))
 }
 
