@@ -1,7 +1,7 @@
 //! Keeps locks in etcd. A node is the key `<prefix><key>/<name>`, as for `etcdctl lock`.
 
 mod service;
-mod operator;
+mod diagnose;
 mod layout;
 mod requests;
 mod batches;

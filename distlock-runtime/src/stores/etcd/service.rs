@@ -8,14 +8,18 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::Etcd;
 use super::batches::{Kind, Scope};
-use super::messages::{KeyValue, Op, Range, Txn, TxnAnswer};
+use super::diagnose::diagnose;
+use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
 use super::requests::put;
-use super::{Etcd, operator};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, Stored, View};
 use crate::stores::net::http2::STREAM_WINDOW;
+
+/// How many nodes one request lists.
+const PAGE: i64 = 2_000;
 
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
@@ -152,22 +156,42 @@ impl Service for Etcd {
             return Ok(None);
         }
         // From 3.7 on, etcd tells the lease of a key only together with its value.
-        match self.download(lock).await? {
-            Some(result) => operator::saved(&self.client, result.lease, lock.timeout).await.map(Some),
-            None => Ok(None),
-        }
+        let Some(KeyValue { lease, .. }) = self.download(lock).await? else { return Ok(None) };
+        let left: TimeToLive = self.client.call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout).await?;
+        // etcd rounds the rest of a lease down, so this adds a second.
+        Ok(Some(SavedResult::lasting(
+            (lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1)),
+        )))
     }
 
-    async fn keys(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
-        operator::keys(&self.client, &self.layout, prefix, cursor, time).await
+    /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own keys, since results may be large.
+    async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+        let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
+        let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
+        let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
+        let mut keys: Vec<_> =
+            found.iter().filter_map(|node| self.layout.key_of(str::from_utf8(&node.key).ok()?)).collect();
+        keys.dedup();
+        let next = match found.last().filter(|_| i64::try_from(found.len()) == Ok(PAGE)) {
+            Some(last) => Some(self.layout.after(&String::from_utf8_lossy(&last.key))),
+            None => ranges.next().map(|range| range.key),
+        };
+        Ok((keys.into_iter().map(|key| Listed { key, view: None }).collect(), next))
     }
 
-    async fn results(&self, prefix: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
-        operator::results(&self.client, &self.layout, prefix, cursor, time).await
+    /// Lists the keys that have a result, from the name `from` on.
+    async fn results(&self, prefix: &str, from: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+        let first = self.layout.result(prefix).key;
+        let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
+        let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
+        let names: Vec<_> = found.iter().map(|result| String::from_utf8_lossy(&result.key)).collect();
+        let next = names.last().filter(|_| i64::try_from(names.len()) == Ok(PAGE)).map(|last| format!("{last}\0"));
+        let folder = self.layout.result("").key;
+        Ok((names.iter().filter_map(|name| name.strip_prefix(&folder)).map(str::to_owned).collect(), next))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
-        operator::diagnose(&self.client, &self.layout, time).await
+        diagnose(&self.client, &self.layout, time).await
     }
 
     /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide an event.

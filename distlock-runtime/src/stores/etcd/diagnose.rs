@@ -1,61 +1,15 @@
-//! What an operator asks of etcd.
+//! Checks etcd's version, its members and its compaction.
 
 use std::time::Duration;
 
 use super::client::Client;
 use super::layout::Layout;
-use super::messages::{Alarms, Members, Range, Status, TimeToLive, Txn};
-use crate::store::{Cause, Finding, SavedResult};
-use crate::stores::coordination::{Listed, Reply};
-
-/// How many nodes one request lists.
-const PAGE: i64 = 2_000;
+use super::messages::{Alarms, Members, Range, Status, Txn};
+use crate::store::{Cause, Finding};
+use crate::stores::coordination::Reply;
 
 /// A history of this many revisions should have been compacted.
 const LONG_HISTORY: i64 = 10_000;
-
-/// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own keys, since results may be large.
-pub(super) async fn keys(
-    client: &Client,
-    layout: &Layout,
-    prefix: &str,
-    from: &str,
-    time: Duration,
-) -> Reply<(Vec<Listed>, Option<String>)> {
-    let mut ranges = layout.nodes_from(prefix, from).into_iter();
-    let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
-    let found = client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
-    let mut keys: Vec<_> = found.iter().filter_map(|node| layout.key_of(str::from_utf8(&node.key).ok()?)).collect();
-    keys.dedup();
-    let next = match found.last().filter(|_| i64::try_from(found.len()) == Ok(PAGE)) {
-        Some(last) => Some(layout.after(&String::from_utf8_lossy(&last.key))),
-        None => ranges.next().map(|range| range.key),
-    };
-    Ok((keys.into_iter().map(|key| Listed { key, view: None }).collect(), next))
-}
-
-/// Lists the keys that have a result, from the name `from` on.
-pub(super) async fn results(
-    client: &Client,
-    layout: &Layout,
-    prefix: &str,
-    from: &str,
-    time: Duration,
-) -> Reply<(Vec<String>, Option<String>)> {
-    let first = layout.result(prefix).key;
-    let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
-    let found = client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
-    let names: Vec<_> = found.iter().map(|result| String::from_utf8_lossy(&result.key)).collect();
-    let next = names.last().filter(|_| i64::try_from(names.len()) == Ok(PAGE)).map(|last| format!("{last}\0"));
-    let folder = layout.result("").key;
-    Ok((names.iter().filter_map(|name| name.strip_prefix(&folder)).map(str::to_owned).collect(), next))
-}
-
-/// etcd rounds the rest of a lease down, so this adds a second.
-pub(super) async fn saved(client: &Client, lease: i64, time: Duration) -> Reply<SavedResult> {
-    let left: TimeToLive = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, time).await?;
-    Ok(SavedResult::lasting((lease != 0).then(|| Duration::from_secs(left.seconds.max(0).unsigned_abs() + 1))))
-}
 
 pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -> Vec<Finding> {
     let version = client.call("/etcdserverpb.Maintenance/Status", &(), time).await.map(version);
