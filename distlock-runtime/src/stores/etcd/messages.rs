@@ -216,13 +216,9 @@ impl Range {
         Op { delete: Some(self), ..Op::default() }
     }
 
-    pub(super) fn watch_deletes(self) -> WatchRequest {
-        const NO_PUT: i32 = 0;
-        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters: vec![NO_PUT] }) }
-    }
-
-    pub(super) fn watch_all(self) -> WatchRequest {
-        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters: Vec::new() }) }
+    /// The `filters` name the events to leave out.
+    pub(super) fn watch(self, filters: Vec<i32>) -> WatchRequest {
+        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters }) }
     }
 }
 

@@ -196,8 +196,9 @@ impl Service for Etcd {
 
     /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide an event.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
-        let result = lock.idempotent.then(|| self.layout.result(lock.key).watch_all());
-        let watches: Vec<_> = [self.layout.nodes(lock.key).watch_deletes()].into_iter().chain(result).collect();
+        const NO_PUT: i32 = 0;
+        let result = lock.idempotent.then(|| self.layout.result(lock.key).watch(Vec::new()));
+        let watches: Vec<_> = [self.layout.nodes(lock.key).watch(vec![NO_PUT])].into_iter().chain(result).collect();
         self.client.watch(&watches, wakeup).await;
     }
 
