@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::select;
@@ -34,17 +34,16 @@ pub(super) struct Ensemble {
     uses_sasl: bool,
     /// The session to resume, and when it last had a connection.
     session: Mutex<Option<(SessionInfo, Time)>>,
-    session_id: AtomicI64,
 }
 
 impl Ensemble {
     pub(super) fn new(target: Target, layout: Layout, session_timeout: Duration, uses_sasl: bool) -> Ensemble {
-        Ensemble { target, layout, session_timeout, uses_sasl, session: Mutex::default(), session_id: 0.into() }
+        Ensemble { target, layout, session_timeout, uses_sasl, session: Mutex::default() }
     }
 
     /// 0 without a session.
     pub(super) fn session_id(&self) -> i64 {
-        self.session_id.load(Ordering::Acquire)
+        self.session.lock().as_ref().map_or(0, |(session, _)| session.id().0)
     }
 
     /// Is the whole work of a connection's thread.
@@ -69,14 +68,9 @@ impl Ensemble {
     /// Tries one server after the other. Two connections at once would take the session from each other.
     async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
-        if self
-            .session
+        self.session
             .lock()
-            .as_ref()
-            .is_some_and(|(_, connected)| Time::now().saturating_since(*connected) > 2 * self.session_timeout)
-        {
-            self.set_session(None);
-        }
+            .take_if(|(_, connected)| Time::now().saturating_since(*connected) > 2 * self.session_timeout);
         let (login, time) = (self.target.login().await?, self.target.connect_timeout);
         let connector = self.connector(login.as_ref())?;
         let hosts = &self.target.hosts;
@@ -121,14 +115,12 @@ impl Ensemble {
         let mut connected =
             resumed.into_iter().fold(connector.clone(), Connector::with_session).connect(&address).await;
         if matches!(connected, Err(Error::SessionExpired)) {
-            self.set_session(None);
+            *self.session.lock() = None;
             connected = connector.connect(&address).await;
         }
         match connected {
             Err(Error::NoHosts) => Err(diagnose(host, name).await),
-            connected => {
-                connected.inspect(|client| self.set_session(Some(client))).map_err(|error| explain(error, name))
-            }
+            connected => connected.inspect(|client| self.set_session(client)).map_err(|error| explain(error, name)),
         }
     }
 
@@ -151,13 +143,12 @@ impl Ensemble {
         Ok(connector)
     }
 
-    fn set_session(&self, client: Option<&Client>) {
-        let (asked, new) = (self.session_timeout, client.filter(|client| client.session_id().0 != self.session_id()));
-        if let Some(granted) = new.map(Client::session_timeout).filter(|granted| *granted < asked) {
+    fn set_session(&self, client: &Client) {
+        let (asked, granted) = (self.session_timeout, client.session_timeout());
+        if granted < asked && client.session_id().0 != self.session_id() {
             warn!(target: "distlock", ?asked, ?granted, "ZooKeeper grants a shorter session, which limits `ttl`; raise its `maxSessionTimeout`, or lower `?session_timeout=`");
         }
-        *self.session.lock() = client.map(|client| (client.session().clone(), Time::now()));
-        self.session_id.store(client.map_or(0, |client| client.session_id().0), Ordering::Release);
+        *self.session.lock() = Some((client.session().clone(), Time::now()));
     }
 }
 
