@@ -52,37 +52,18 @@ impl ZooKeeper {
         self.link.get_within(time, &self.ensemble.target, |attempt| self.begin(attempt)).await
     }
 
-    fn nodes<'a>(&'a self, connection: &'a Connection<Session>, lock: &'a Lock<'a>) -> Nodes<'a> {
-        Nodes { session: &connection.client, layout: &self.ensemble.layout, lock }
+    async fn call<'a>(&'a self, lock: &'a Lock<'a>) -> Reply<Call<'a>> {
+        Ok(Call { store: self, connection: self.connection(lock.timeout).await?, lock })
     }
 
     async fn change(&self, lock: &Lock<'_>, node: &Node, entry: Option<&Entry>) -> Reply<Option<Node>> {
         if lock.save.is_some_and(|save| save.result.len() > LONGEST_RECORD) {
             return Err(StoreError::permanent(format!("ZooKeeper takes records of up to {LONGEST_RECORD} bytes")));
         }
-        let connection = self.connection(lock.timeout).await?;
+        let call = self.call(lock).await?;
         // A new connection would end the renewal, which has more time than the request that finds this one silent.
-        let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| connection.pins.count());
-        let nodes = self.nodes(&connection, lock);
-        write(&connection, lock, entry, nodes.change(node, entry)).await
-    }
-
-    async fn view(&self, connection: &Connection<Session>, lock: &Lock<'_>, has_written: bool) -> Reply<View> {
-        let (view, bytes) = send(connection, lock.timeout, self.nodes(connection, lock).read(has_written)).await?;
-        Ok(View { result: self.download(connection, lock, bytes).await?.map(|(result, _)| result), ..view })
-    }
-
-    /// Reads the result, if the server has one of some `bytes`.
-    async fn download(
-        &self,
-        connection: &Connection<Session>,
-        lock: &Lock<'_>,
-        bytes: Option<usize>,
-    ) -> Reply<Option<(String, SavedResult)>> {
-        let Some(bytes) = bytes else { return Ok(None) };
-        let (_, path) = self.ensemble.layout.result(lock.key);
-        let read = send(connection, lock.timeout, results::read(&connection.client, &path));
-        Box::pin(self.downloads.run(bytes, lock.timeout, read)).await
+        let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| call.connection.pins.count());
+        call.write(entry, call.nodes().change(node, entry)).await
     }
 
     /// A session lives only while it has a connection, also if no call needs one.
@@ -145,22 +126,20 @@ impl Service for ZooKeeper {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let connection = self.connection(lock.timeout).await?;
-        self.view(&connection, lock, false).await
+        self.call(lock).await?.view(false).await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        let connection = self.connection(lock.timeout).await?;
-        let nodes = self.nodes(&connection, lock);
+        let call = self.call(lock).await?;
         let result_length = async || {
-            if lock.idempotent { send(&connection, lock.timeout, nodes.result_length()).await } else { Ok(None) }
+            if lock.idempotent { call.send(call.nodes().result_length()).await } else { Ok(None) }
         };
         // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
         let bytes = result_length().await.map_err(StoreError::nothing_done)?;
-        if let Some((result, _)) = self.download(&connection, lock, bytes).await? {
+        if let Some((result, _)) = call.download(bytes).await? {
             return Ok(First::Found(View { result: Some(result), ..View::default() }));
         }
-        match write(&connection, lock, Some(entry), nodes.create_first(entry)).await? {
+        match call.write(Some(entry), call.nodes().create_first(entry)).await? {
             Some(node) if result_length().await.map_err(StoreError::after_unanswered)?.is_none() => {
                 Ok(First::Created(node))
             }
@@ -170,10 +149,9 @@ impl Service for ZooKeeper {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
-        let connection = self.connection(lock.timeout).await?;
-        let nodes = self.nodes(&connection, lock);
-        write(&connection, lock, Some(entry), nodes.append(entry, seen.container.is_some())).await?;
-        let view = self.view(&connection, lock, true).await;
+        let call = self.call(lock).await?;
+        call.write(Some(entry), call.nodes().append(entry, seen.container.is_some())).await?;
+        let view = call.view(true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
@@ -184,8 +162,8 @@ impl Service for ZooKeeper {
 
     /// The node stays one of its own session, so ours needn't outlast it.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
-        let connection = self.connection(lock.timeout).await?;
-        Ok(send(&connection, lock.timeout, self.nodes(&connection, lock).change(node, Some(entry))).await?.is_some())
+        let call = self.call(lock).await?;
+        Ok(call.send(call.nodes().change(node, Some(entry))).await?.is_some())
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
@@ -235,9 +213,9 @@ impl Service for ZooKeeper {
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let (connection, (_, path)) = (self.connection(lock.timeout).await?, self.ensemble.layout.result(lock.key));
-        let bytes = send(&connection, lock.timeout, results::length(&connection.client, &path)).await?;
-        Ok(self.download(&connection, lock, bytes).await?.map(|(_, saved)| saved))
+        let (call, (_, path)) = (self.call(lock).await?, self.ensemble.layout.result(lock.key));
+        let bytes = call.send(results::length(&call.connection.client, &path)).await?;
+        Ok(call.download(bytes).await?.map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
@@ -297,6 +275,50 @@ impl fmt::Debug for ZooKeeper {
     }
 }
 
+/// The requests for one lock, on one connection.
+struct Call<'a> {
+    store: &'a ZooKeeper,
+    connection: Arc<Connection<Session>>,
+    lock: &'a Lock<'a>,
+}
+
+impl Call<'_> {
+    fn nodes(&self) -> Nodes<'_> {
+        Nodes { session: &self.connection.client, layout: &self.store.ensemble.layout, lock: self.lock }
+    }
+
+    async fn view(&self, has_written: bool) -> Reply<View> {
+        let (view, bytes) = self.send(self.nodes().read(has_written)).await?;
+        Ok(View { result: self.download(bytes).await?.map(|(result, _)| result), ..view })
+    }
+
+    /// Reads the result, if the server has one of some `bytes`.
+    async fn download(&self, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
+        let Some(bytes) = bytes else { return Ok(None) };
+        let (_, path) = self.store.ensemble.layout.result(self.lock.key);
+        let read = self.send(results::read(&self.connection.client, &path));
+        Box::pin(self.store.downloads.run(bytes, self.lock.timeout, read)).await
+    }
+
+    /// Sends a write. One that begins a lease counts only if the session outlasts that.
+    async fn write<T>(&self, entry: Option<&Entry>, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
+        let (session, sent) = (&self.connection.client, Time::now());
+        let ttl = entry.filter(|entry| entry.state == State::Holds).map(|entry| entry.ttl);
+        ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
+        let written = self.send(request).await?;
+        if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
+            return Ok(written);
+        }
+        // A new connection renews the session at the leader.
+        self.connection.close();
+        Err(StoreError::interrupted(format!("{} hasn't confirmed the session lately", self.connection.name)))
+    }
+
+    fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Reply<T>> {
+        send(&self.connection, self.lock.timeout, request)
+    }
+}
+
 async fn send<T>(
     connection: &Connection<Session>,
     time: Duration,
@@ -309,25 +331,6 @@ async fn send<T>(
         }
         explain(error, &connection.name)
     })
-}
-
-/// Sends a write. One that begins a lease counts only if the session outlasts that.
-async fn write<T>(
-    connection: &Connection<Session>,
-    lock: &Lock<'_>,
-    entry: Option<&Entry>,
-    request: impl Future<Output = Result<T, Error>>,
-) -> Reply<T> {
-    let (session, sent) = (&connection.client, Time::now());
-    let ttl = entry.filter(|entry| entry.state == State::Holds).map(|entry| entry.ttl);
-    ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
-    let written = send(connection, lock.timeout, request).await?;
-    if ttl.is_none_or(|ttl| session.outlasts(sent, ttl)) {
-        return Ok(written);
-    }
-    // A new connection renews the session at the leader.
-    connection.close();
-    Err(StoreError::interrupted(format!("{} hasn't confirmed the session lately", connection.name)))
 }
 
 async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<(), Error> {
