@@ -220,15 +220,12 @@ impl Api {
 
 fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
+    let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
     match status.as_u16() {
-        401 => StoreError::permanent(format!("{text}; the token is wrong or has expired")),
-        403 if message.contains("system:anonymous") => {
-            StoreError::permanent(format!("{text}; no token was sent, so check `token_file`"))
-        }
-        403 if message.contains("cannot list") => {
-            StoreError::permanent(format!("{text}; a Role must grant `list` on `leases` for this"))
-        }
-        403 if message.contains("cannot") => StoreError::permanent(format!("{text}; {ROLE}")),
+        401 => with_fix("the token is wrong or has expired"),
+        403 if message.contains("system:anonymous") => with_fix("no token was sent, so check `token_file`"),
+        403 if message.contains("cannot list") => with_fix("a Role must grant `list` on `leases` for this"),
+        403 if message.contains("cannot") => with_fix(ROLE),
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),
