@@ -32,11 +32,10 @@ pub(crate) struct Placeholder {
 ///
 /// The expressions are where the literal is, but a macro's: see [`hygiene`].
 pub(crate) fn parse(template: &str, span: Span) -> (Vec<Piece>, Vec<String>) {
-    let mut parser = Parser { rest: template, span, literal: String::new(), pieces: Vec::new(), problems: Vec::new() };
+    let mut parser = Parser { rest: template, span, pieces: Vec::new(), problems: Vec::new() };
     while let Some(first) = parser.rest.chars().next() {
         parser.step(first);
     }
-    parser.end_literal();
     (parser.pieces, parser.problems)
 }
 
@@ -50,28 +49,32 @@ pub(crate) fn placeholders(pieces: &[Piece]) -> impl Iterator<Item = &Placeholde
 struct Parser<'a> {
     rest: &'a str,
     span: Span,
-    literal: String,
     pieces: Vec<Piece>,
     problems: Vec<String>,
 }
 
 impl<'a> Parser<'a> {
     fn step(&mut self, first: char) {
-        let (head, tail) = self.rest.split_at(first.len_utf8());
-        let special = "<>{}".contains(first);
-        if special && let Some(rest) = tail.strip_prefix(first) {
-            self.literal.push(first);
-            self.rest = rest;
-        } else if special && let Some(close) = closing(first) {
-            self.placeholder(tail, first, close);
-        } else if special {
-            self.problem(format!(
+        let tail = &self.rest[first.len_utf8()..];
+        self.rest = tail;
+        match first {
+            '<' | '>' | '{' | '}' if tail.starts_with(first) => {
+                self.rest = &tail[1..];
+                self.literal(first);
+            }
+            '<' => self.placeholder(tail, first, '>'),
+            '{' => self.placeholder(tail, first, '}'),
+            '>' | '}' => self.problems.push(format!(
                 "`{first}` closes no placeholder in the key; write `{first}{first}` for the character itself"
-            ));
-            self.rest = tail;
-        } else {
-            self.literal.push_str(head);
-            self.rest = tail;
+            )),
+            _ => self.literal(first),
+        }
+    }
+
+    fn literal(&mut self, letter: char) {
+        match self.pieces.last_mut() {
+            Some(Piece::Literal(text)) => text.push(letter),
+            _ => self.pieces.push(Piece::Literal(letter.into())),
         }
     }
 
@@ -93,7 +96,7 @@ impl<'a> Parser<'a> {
             );
             (problem, "")
         });
-        self.problem(problem);
+        self.problems.push(problem);
         self.rest = rest;
     }
 
@@ -126,43 +129,22 @@ impl<'a> Parser<'a> {
     }
 
     fn push(&mut self, placeholder: Placeholder) {
-        if let (true, Some(sign)) = (placeholder.shown.starts_with('{'), self.literal.chars().last())
-            && "$#".contains(sign)
-        {
-            let (shown, text) = (&placeholder.shown, &placeholder.text);
-            self.problem(format!(
-                "`{sign}{shown}` in the key is a placeholder of other languages; write `{shown}`, or `{sign}<{text}>` if the \
-                 `{sign}` belongs to the key"
-            ));
-        }
-        self.end_literal();
-        if let Some(Piece::Placeholder(before)) = self.pieces.last() {
-            let (before, after) = (&before.shown, &placeholder.shown);
-            self.problem(format!(
-                "there must be something between `{before}` and `{after}` in the key, as in `{before}:{after}`, or \
+        let Placeholder { shown, text, .. } = &placeholder;
+        match self.pieces.last() {
+            Some(Piece::Literal(before)) if shown.starts_with('{') && before.ends_with(['$', '#']) => {
+                let sign = &before[before.len() - 1..];
+                self.problems.push(format!(
+                    "`{sign}{shown}` in the key is a placeholder of other languages; write `{shown}`, or `{sign}<{text}>` if the \
+                     `{sign}` belongs to the key"
+                ));
+            }
+            Some(Piece::Placeholder(Placeholder { shown: before, .. })) => self.problems.push(format!(
+                "there must be something between `{before}` and `{shown}` in the key, as in `{before}:{shown}`, or \
                  different values would make the same key"
-            ));
+            )),
+            _ => {}
         }
         self.pieces.push(Piece::Placeholder(placeholder));
-    }
-
-    fn end_literal(&mut self) {
-        if !self.literal.is_empty() {
-            let literal = std::mem::take(&mut self.literal);
-            self.pieces.push(Piece::Literal(literal));
-        }
-    }
-
-    fn problem(&mut self, problem: String) {
-        self.problems.push(problem);
-    }
-}
-
-fn closing(open: char) -> Option<char> {
-    match open {
-        '<' => Some('>'),
-        '{' => Some('}'),
-        _ => None,
     }
 }
 
