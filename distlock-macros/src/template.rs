@@ -8,8 +8,7 @@
 use proc_macro2::Span;
 use syn::ext::IdentExt;
 use syn::parse::Parser as _;
-use syn::punctuated::Punctuated;
-use syn::{Expr, Ident, LitStr, Token};
+use syn::{Expr, Ident, LitStr};
 
 use crate::hygiene;
 
@@ -192,14 +191,9 @@ fn is_format(format: &str) -> bool {
 }
 
 fn after_alignment(format: &str) -> &str {
-    let aligned = |text: &'_ str| text.starts_with(['<', '^', '>']);
-    let mut letters = format.chars();
-    let filled = letters.next().map(|_| letters.as_str());
-    match filled {
-        Some(rest) if aligned(rest) => &rest[1..],
-        Some(rest) if aligned(format) => rest,
-        _ => format,
-    }
+    let alignments = ['<', '^', '>'];
+    let after_fill = format.strip_prefix(|_| true).unwrap_or(format);
+    after_fill.strip_prefix(alignments).or(format.strip_prefix(alignments)).unwrap_or(format)
 }
 
 fn after_digits(format: &str) -> &str {
@@ -218,45 +212,29 @@ impl Placeholder {
     /// Only what is certain: names that a closure, a `match` or a block may bind, macros, and functions that are
     /// called, are left to the compiler.
     pub(crate) fn variables(&self) -> Vec<String> {
-        let mut names = Vec::new();
-        collect(&self.expr, &mut names);
-        names
+        variables(&self.expr)
     }
 }
 
-fn collect(expr: &Expr, names: &mut Vec<String>) {
-    match expr {
+fn variables(expr: &Expr) -> Vec<String> {
+    let operands: Vec<&Expr> = match expr {
         Expr::Path(path) => {
             let ident = path.path.get_ident().map(ToString::to_string);
-            names.extend(ident.filter(|name| !name.starts_with(char::is_uppercase)));
+            return Vec::from_iter(ident.filter(|name| !name.starts_with(char::is_uppercase)));
         }
-        Expr::Field(field) => collect(&field.base, names),
-        Expr::MethodCall(call) => {
-            collect(&call.receiver, names);
-            collect_all(&call.args, names);
-        }
-        Expr::Call(call) => collect_all(&call.args, names),
-        Expr::Index(index) => {
-            collect(&index.expr, names);
-            collect(&index.index, names);
-        }
-        Expr::Binary(binary) => {
-            collect(&binary.left, names);
-            collect(&binary.right, names);
-        }
-        Expr::Unary(unary) => collect(&unary.expr, names),
-        Expr::Reference(reference) => collect(&reference.expr, names),
-        Expr::Cast(cast) => collect(&cast.expr, names),
-        Expr::Paren(paren) => collect(&paren.expr, names),
-        Expr::Tuple(tuple) => collect_all(&tuple.elems, names),
-        _ => {}
-    }
-}
-
-fn collect_all(exprs: &Punctuated<Expr, Token![,]>, names: &mut Vec<String>) {
-    for expr in exprs {
-        collect(expr, names);
-    }
+        Expr::Field(field) => vec![&field.base],
+        Expr::MethodCall(call) => [&*call.receiver].into_iter().chain(&call.args).collect(),
+        Expr::Call(call) => call.args.iter().collect(),
+        Expr::Index(index) => vec![&index.expr, &index.index],
+        Expr::Binary(binary) => vec![&binary.left, &binary.right],
+        Expr::Unary(unary) => vec![&unary.expr],
+        Expr::Reference(reference) => vec![&reference.expr],
+        Expr::Cast(cast) => vec![&cast.expr],
+        Expr::Paren(paren) => vec![&paren.expr],
+        Expr::Tuple(tuple) => tuple.elems.iter().collect(),
+        _ => Vec::new(),
+    };
+    operands.into_iter().flat_map(variables).collect()
 }
 
 #[cfg(test)]
