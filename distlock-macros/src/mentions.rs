@@ -13,7 +13,7 @@ use syn::ext::IdentExt;
 pub(crate) struct Mentions(Vec<String>);
 
 /// What is known of the place where some tokens stand.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Place<'a> {
     /// Whether only what is certain counts.
     strict: bool,
@@ -27,12 +27,12 @@ struct Place<'a> {
 
 impl Mentions {
     pub(crate) fn add(&mut self, tokens: TokenStream) {
-        self.read(&flat(tokens), Place { strict: false, formats: false, fields: false, bound: &[] });
+        self.read(&flat(tokens), Place::default());
     }
 
     /// The same, without what a macro may leave as it is: only of those that format, the text counts.
     pub(crate) fn add_what_varies(&mut self, tokens: TokenStream) {
-        self.read(&flat(tokens), Place { strict: true, formats: false, fields: false, bound: &[] });
+        self.read(&flat(tokens), Place { strict: true, ..Place::default() });
     }
 
     pub(crate) fn extend(&mut self, more: Mentions) {
@@ -60,7 +60,7 @@ impl Mentions {
                     at += self.read_closure(after, place);
                 }
                 // The second half of an `||` starts no closure.
-                TokenTree::Punct(_) if is(token, '|') && after.first().is_some_and(|next| is(next, '|')) => at += 1,
+                TokenTree::Punct(_) if is(token, '|') && starts_with(after, "|") => at += 1,
                 _ => {}
             }
         }
@@ -74,9 +74,9 @@ impl Mentions {
 
     fn read_group(&mut self, group: &Group, before: &[TokenTree], place: Place<'_>) {
         let inner = flat(group.stream());
-        let called = matches!(before, [.., TokenTree::Ident(_)]) && group.delimiter() != Delimiter::Brace;
-        let fields = group.delimiter() == Delimiter::Brace
-            && before.last().is_some_and(|last| is(last, '>') || matches!(last, TokenTree::Ident(_)));
+        let is_named = matches!(before, [.., TokenTree::Ident(_)]);
+        let called = is_named && group.delimiter() != Delimiter::Brace;
+        let fields = group.delimiter() == Delimiter::Brace && (is_named || ends_with(before, ">"));
         match macro_name(before).as_deref() {
             // Nothing in it is evaluated.
             Some("concat" | "stringify") => {}
@@ -96,7 +96,7 @@ impl Mentions {
         for argument in arguments.split(|token| is(token, ',')) {
             let value = match argument {
                 [TokenTree::Ident(name), sign, value @ ..]
-                    if is(sign, '=') && !value.first().is_some_and(|next| is(next, '=') || is(next, '>')) =>
+                    if is(sign, '=') && !starts_with(value, "=") && !starts_with(value, ">") =>
                 {
                     bound.push(name.unraw().to_string());
                     value
@@ -129,23 +129,18 @@ impl Mentions {
 
     /// Reads the rest of `|a, b: u8| body, ..` up to the end of the body, and returns its length.
     fn read_closure(&mut self, rest: &[TokenTree], place: Place<'_>) -> usize {
-        let head = rest.iter().position(|token| is(token, '|')).unwrap_or(rest.len());
-        let (parameters, body) = rest.split_at(head);
-        let end = body.iter().position(|token| is(token, ',') || is(token, ';')).unwrap_or(body.len());
+        let (parameters, rest) = split_before(rest, |token| is(token, '|'));
+        let (body, _) = split_before(rest, |token| is(token, ',') || is(token, ';'));
         let mut bound = place.bound.to_vec();
-        parameters.split(|token| is(token, ',')).for_each(|parameter| bound.extend(bindings(parameter)));
-        let (_, body) = rest.split_at((head + 1).min(rest.len()));
-        let (body, _) = body.split_at(end.saturating_sub(1));
-        self.read(body, Place { bound: &bound, ..place });
-        head + end
+        bound.extend(parameters.split(|token| is(token, ',')).flat_map(bindings));
+        self.read(body.get(1..).unwrap_or_default(), Place { bound: &bound, ..place });
+        parameters.len() + body.len()
     }
 
     /// Reads the rest of `let pattern = value; ..` and of the block that it stands in.
     fn read_let(&mut self, rest: &[TokenTree], place: Place<'_>) {
-        let end = rest.iter().position(|token| is(token, ';')).unwrap_or(rest.len());
-        let (local, rest) = rest.split_at(end);
-        let (pattern, value) =
-            local.split_at(local.iter().position(|token| is_alone(token, '=')).unwrap_or(local.len()));
+        let (local, rest) = split_before(rest, |token| is(token, ';'));
+        let (pattern, value) = split_before(local, |token| is_alone(token, '='));
         self.read(value, place);
         let bound = [place.bound, &bindings(pattern)].concat();
         self.read(rest, Place { bound: &bound, ..place });
@@ -157,22 +152,20 @@ fn bindings(pattern: &[TokenTree]) -> Vec<String> {
     let ends = |at: &usize| is_type_colon(pattern.split_at(*at));
     let (pattern, _) = pattern.split_at((0..pattern.len()).find(ends).unwrap_or(pattern.len()));
     let mut names = Mentions::default();
-    names.read(pattern, Place { strict: false, formats: false, fields: false, bound: &[] });
+    names.read(pattern, Place::default());
     names.0
 }
 
 /// Whether the second part starts with a `:` that is none of a path's.
 fn is_type_colon((before, rest): (&[TokenTree], &[TokenTree])) -> bool {
-    let doubled = matches!(rest, [first, second, ..] if is(first, ':') && is(second, ':'));
-    rest.first().is_some_and(|token| is(token, ':')) && !doubled && !before.last().is_some_and(|last| is(last, ':'))
+    starts_with(rest, ":") && !starts_with(rest, "::") && !ends_with(before, ":")
 }
 
 /// Whether the word between these tokens can be a variable.
 fn is_variable(before: &[TokenTree], after: &[TokenTree], place: Place<'_>) -> bool {
-    let member = matches!(before, [.., last] if is(last, '.')) && !matches!(before, [.., range, _] if is(range, '.'));
-    let lifetime = matches!(before, [.., last] if is(last, '\''));
-    let path = matches!(before, [.., first, last] if is(first, ':') && is(last, ':'))
-        || matches!(after, [first, second, ..] if is(first, ':') && is(second, ':'));
+    let member = ends_with(before, ".") && !ends_with(before, "..");
+    let lifetime = ends_with(before, "'");
+    let path = ends_with(before, "::") || starts_with(after, "::");
     let field = place.fields && is_type_colon((before, after));
     let called = matches!(after, [sign, TokenTree::Group(_), ..] if is(sign, '!'));
     !(member || lifetime || path || field || called)
@@ -201,13 +194,26 @@ fn starts_statement(before: &[TokenTree]) -> bool {
 /// Whether a value must follow, so that a `|` is not the operator.
 fn starts_operand(before: &[TokenTree]) -> bool {
     match before {
-        [.., equals, greater] if is(equals, '=') && is(greater, '>') => true,
+        _ if ends_with(before, "=>") => true,
         [.., TokenTree::Ident(word)] => {
             ["async", "break", "in", "move", "return", "static"].iter().any(|it| word == it)
         }
         [.., TokenTree::Punct(punct)] => !['?', '>'].contains(&punct.as_char()),
         other => other.is_empty(),
     }
+}
+
+/// Splits before the first token that matches, or at the end.
+fn split_before(tokens: &[TokenTree], matches: fn(&TokenTree) -> bool) -> (&[TokenTree], &[TokenTree]) {
+    tokens.split_at(tokens.iter().position(matches).unwrap_or(tokens.len()))
+}
+
+fn starts_with(tokens: &[TokenTree], signs: &str) -> bool {
+    tokens.len() >= signs.len() && tokens.iter().zip(signs.chars()).all(|(token, sign)| is(token, sign))
+}
+
+fn ends_with(tokens: &[TokenTree], signs: &str) -> bool {
+    starts_with(tokens.split_at(tokens.len().saturating_sub(signs.len())).1, signs)
 }
 
 fn is(token: &TokenTree, sign: char) -> bool {
