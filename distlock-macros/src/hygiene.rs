@@ -60,9 +60,15 @@ pub(crate) fn in_scope_of(tokens: TokenStream, place: Span) -> TokenStream {
 fn each(tokens: TokenStream, change: &mut dyn FnMut(TokenTree) -> TokenTree) -> TokenStream {
     let changed = tokens.into_iter().map(|token| {
         let TokenTree::Group(group) = token else { return change(token) };
-        let mut inner = Group::new(group.delimiter(), each(group.stream(), change));
-        inner.set_span(group.span());
-        change(inner.into())
+        let group = map_group(&group, |inner| each(inner, change));
+        change(group.into())
     });
     changed.collect()
+}
+
+/// Changes the tokens of a group, and keeps its span.
+pub(crate) fn map_group(group: &Group, change: impl FnOnce(TokenStream) -> TokenStream) -> Group {
+    let mut new = Group::new(group.delimiter(), change(group.stream()));
+    new.set_span(group.span());
+    new
 }

@@ -5,10 +5,11 @@ use quote::{ToTokens, format_ident, quote_spanned};
 use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{
-    Block, Expr, ExprGroup, ExprParen, FnArg, GenericArgument, Local, Pat, Path, PathArguments, PathSegment,
-    ReturnType, Signature, Stmt, Type, TypeParamBound,
+    Block, Expr, ExprGroup, ExprParen, FnArg, GenericArgument, Local, Pat, PathArguments, PathSegment, ReturnType,
+    Signature, Stmt, Type, TypeParamBound,
 };
 
+use crate::hygiene::map_group;
 use crate::mentions::Mentions;
 use crate::params;
 
@@ -52,9 +53,7 @@ fn declared(output: &ReturnType) -> Option<&Type> {
 }
 
 fn future(ty: &Type) -> Option<(Shape, &Type)> {
-    match ty {
-        Type::Group(group) => future(&group.elem),
-        Type::Paren(paren) => future(&paren.elem),
+    match bare(ty) {
         Type::ImplTrait(opaque) => Some((Shape::Opaque, future_bound(&opaque.bounds)?)),
         Type::Path(ty) => boxed(ty.path.segments.last()?).map(|output| (Shape::Boxed, output)),
         _ => None,
@@ -101,18 +100,14 @@ fn arguments(segment: &PathSegment) -> impl DoubleEndedIterator<Item = &Type> {
 
 /// The output of a bound `Future<Output = T>`, if there is such a bound.
 fn future_bound<'a>(bounds: impl IntoIterator<Item = &'a TypeParamBound>) -> Option<&'a Type> {
-    bounds.into_iter().find_map(|bound| match bound {
-        TypeParamBound::Trait(bound) => output_of_future(&bound.path),
-        _ => None,
-    })
-}
-
-fn output_of_future(path: &Path) -> Option<&Type> {
-    let last = path.segments.last().filter(|last| last.ident == "Future")?;
-    let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
-    arguments.args.iter().find_map(|argument| match argument {
-        GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
-        _ => None,
+    bounds.into_iter().find_map(|bound| {
+        let TypeParamBound::Trait(bound) = bound else { return None };
+        let last = bound.path.segments.last().filter(|last| last.ident == "Future")?;
+        let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
+        arguments.args.iter().find_map(|argument| match argument {
+            GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
+            _ => None,
+        })
     })
 }
 
@@ -292,12 +287,6 @@ fn in_async_blocks(tokens: TokenStream, change: &mut dyn FnMut(AsyncBlock) -> To
         });
     }
     changed.into_iter().collect()
-}
-
-fn map_group(group: &Group, change: impl FnOnce(TokenStream) -> TokenStream) -> Group {
-    let mut new = Group::new(group.delimiter(), change(group.stream()));
-    new.set_span(group.span());
-    new
 }
 
 /// A closure for a future that outlives the call of the function must own what it uses.
