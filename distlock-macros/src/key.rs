@@ -55,7 +55,10 @@ pub(crate) fn check(
     function: &Function,
     mistakes: &mut Mistakes,
 ) -> Option<Keys> {
-    let missing = key.is_empty() && keys.is_empty();
+    if key.is_empty() && keys.is_empty() {
+        let example = example("key");
+        mistakes.missing(format!("`key` is missing: say what is locked, as in `key = {example}`"));
+    }
     match (key.given(), keys.given()) {
         (Some(_), Some(keys)) => {
             mistakes.under(&keys.name, "`key` and `keys` can't be combined; name all keys in `keys`");
@@ -63,11 +66,6 @@ pub(crate) fn check(
         }
         (Some(key), None) => check_one(key, global, function, mistakes).map(Keys::One),
         (None, Some(keys)) => check_all(keys, global, function, mistakes),
-        (None, None) if missing => {
-            let example = example("key");
-            mistakes.missing(format!("`key` is missing: say what is locked, as in `key = {example}`"));
-            None
-        }
         (None, None) => None,
     }
 }
@@ -88,13 +86,9 @@ fn check_all(
         }
         Expr::Array(list) => {
             repeated(&list, mistakes);
-            let keys = list
-                .elems
-                .into_iter()
-                .map(|key| check_one(Given { name: name.clone(), value: key }, global, function, mistakes));
             // All are looked at, so that all mistakes are found.
-            let keys: Vec<Option<Key>> = keys.collect();
-            keys.into_iter().collect::<Option<_>>().map(Keys::Listed)
+            let check = |value| check_one(Given { name: name.clone(), value }, global, function, mistakes);
+            Some(Keys::Listed(list.elems.into_iter().filter_map(check).collect()))
         }
         keys if Literal::of(&keys).is_some() => {
             mistakes.under(&keys, "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`");
@@ -162,8 +156,13 @@ fn check_one(
     }
     let by_call = |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
     let is_written = |global: &&Given<()>| name == "key" && global.name == "global";
-    if let (Some(global), Some(placeholder)) = (global.filter(is_written), placeholders(&pieces).find(by_call)) {
-        mistakes.under(&global.name, not_global(placeholder));
+    if let Some(global) = global.filter(is_written)
+        && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
+    {
+        let message = format!(
+            "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; remove one of the two"
+        );
+        mistakes.under(&global.name, message);
     }
     Some(Key::Template(resolved(pieces, name.span(), function)))
 }
@@ -178,13 +177,6 @@ fn resolved(mut pieces: Vec<Piece>, place: Span, function: &Function) -> Vec<Pie
         }
     }
     pieces
-}
-
-fn not_global(placeholder: &Placeholder) -> String {
-    let shown = &placeholder.shown;
-    format!(
-        "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; remove one of the two"
-    )
 }
 
 fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
@@ -203,6 +195,7 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
 }
 
 fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> {
+    let shown = &placeholder.shown;
     let names = function.names();
     let variables = placeholder.variables();
     let unknown = variables.iter().filter(|name| match name.as_str() {
@@ -210,25 +203,21 @@ fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> 
         name => !names.iter().any(|known| known == name) && !function.has_generic(name),
     });
     let ambiguous = variables.iter().filter(|name| function.is_ambiguous(name));
-    let ambiguous = ambiguous.map(|name| ambiguous_name(name, placeholder));
-    unknown.map(|name| unknown_name(name, placeholder, &names)).chain(ambiguous).collect()
+    let ambiguous = ambiguous.map(|name| {
+        format!(
+            "two parameters, of which a macro made one, are called `{name}`, as in the placeholder `{shown}`; rename one"
+        )
+    });
+    unknown.map(|name| unknown_name(name, shown, &names)).chain(ambiguous).collect()
 }
 
-fn ambiguous_name(name: &str, placeholder: &Placeholder) -> String {
-    let shown = &placeholder.shown;
-    format!(
-        "two parameters, of which a macro made one, are called `{name}`, as in the placeholder `{shown}`; rename one"
-    )
-}
-
-fn unknown_name(name: &str, placeholder: &Placeholder, names: &[String]) -> String {
+fn unknown_name(name: &str, shown: &str, names: &[String]) -> String {
     if name == "self" {
-        return format!("the function has no `self` for the placeholder `{}` in the key", placeholder.shown);
+        return format!("the function has no `self` for the placeholder `{shown}` in the key");
     }
     let guess = suggest::nearest(name, names.iter().map(String::as_str));
-    let guess = guess.map(|meant| format!("; did you mean `{meant}`?"));
-    let (guess, shown, known) = (guess.unwrap_or_default(), &placeholder.shown, known(names));
-    format!("there is no `{name}` for the placeholder `{shown}` in the key ({known}){guess}")
+    let guess = guess.map(|meant| format!("; did you mean `{meant}`?")).unwrap_or_default();
+    format!("there is no `{name}` for the placeholder `{shown}` in the key ({}){guess}", known(names))
 }
 
 fn known(names: &[String]) -> String {
