@@ -19,10 +19,16 @@ use crate::{FencingToken, MemoryStore};
 #[deprecated(note = "use `MemoryStore`")]
 pub type MemoryBackend = StoreBackend<MemoryStore>;
 
+/// The future of a request that may fail.
+pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, BackendError>>;
+
+/// Where a backend leaves the connection of an attempt.
+pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
+
 /// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime: the caller's, and the watchdog's.
-    fn prepare(&self) -> BoxFuture<'_, Result<(), BackendError>>;
+    fn prepare(&self) -> Reply<'_, ()>;
 
     /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one delays no other.
     fn place(&self, key: &str) -> usize {
@@ -49,19 +55,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Sets `entry` if its key is free, or has the same value. The backend may fill in `route` before it sends the request.
-    fn acquire<'a>(
-        &'a self,
-        entry: Entry<'a>,
-        attempt: Attempt,
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>>;
+    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, route: RouteSlot<'a>) -> Reply<'a, Acquired>;
 
     /// Sets `entry` if it is next. Otherwise it stays in the queue, as long as this is repeated within [`PATIENCE`].
-    fn wait<'a>(
-        &'a self,
-        entry: Entry<'a>,
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<Turn, BackendError>> {
+    fn wait<'a>(&'a self, entry: Entry<'a>, route: RouteSlot<'a>) -> Reply<'a, Turn> {
         Box::pin(async move {
             Ok(match self.acquire(entry, Attempt::Repeated, route).await? {
                 Acquired::Granted(fencing_token) => Turn::Come { fencing_token, others: true },
@@ -82,11 +79,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Sets all entries, or none.
-    fn acquire_all<'a>(
-        &'a self,
-        entries: &'a [Entry<'a>],
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<AcquiredAll, BackendError>> {
+    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], route: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
         Box::pin(async move {
             for (index, entry) in entries.iter().enumerate() {
                 if entry.fencing.is_some() {
@@ -107,13 +100,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns a new fencing token if all entries are held.
-    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
         let _ = entries;
         Box::pin(ready(Err(BackendError::lasting("the backend has no fencing tokens for locks that are held"))))
     }
 
     /// Deletes `entry` if it is held, and removes it from the queue.
-    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>>;
+    fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released>;
 
     /// Restarts the lease of each entry that is held. The answers are in the order of the entries.
     fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>>;
@@ -123,7 +116,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 }
 
 impl<B: Backend + ?Sized> Backend for Arc<B> {
-    fn prepare(&self) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn prepare(&self) -> Reply<'_, ()> {
         (**self).prepare()
     }
 
@@ -151,20 +144,11 @@ impl<B: Backend + ?Sized> Backend for Arc<B> {
         (**self).__store()
     }
 
-    fn acquire<'a>(
-        &'a self,
-        entry: Entry<'a>,
-        attempt: Attempt,
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<Acquired, BackendError>> {
+    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, route: RouteSlot<'a>) -> Reply<'a, Acquired> {
         (**self).acquire(entry, attempt, route)
     }
 
-    fn wait<'a>(
-        &'a self,
-        entry: Entry<'a>,
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<Turn, BackendError>> {
+    fn wait<'a>(&'a self, entry: Entry<'a>, route: RouteSlot<'a>) -> Reply<'a, Turn> {
         (**self).wait(entry, route)
     }
 
@@ -172,19 +156,15 @@ impl<B: Backend + ?Sized> Backend for Arc<B> {
         (**self).listen(waiter, listener)
     }
 
-    fn acquire_all<'a>(
-        &'a self,
-        entries: &'a [Entry<'a>],
-        route: &'a mut Option<Arc<dyn Route>>,
-    ) -> BoxFuture<'a, Result<AcquiredAll, BackendError>> {
+    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], route: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
         (**self).acquire_all(entries, route)
     }
 
-    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Result<Option<FencingToken>, BackendError>> {
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
         (**self).mint(entries)
     }
 
-    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>> {
+    fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released> {
         (**self).release(entry)
     }
 
@@ -199,7 +179,7 @@ impl<B: Backend + ?Sized> Backend for Arc<B> {
 
 /// The connection of an attempt. A release over it can't overtake that attempt.
 pub trait Route: Send + Sync {
-    fn release<'a>(&'a self, entry: Entry<'a>) -> BoxFuture<'a, Result<Released, BackendError>>;
+    fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released>;
 }
 
 /// Receives the notifications of [`Backend::listen`].

@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::backend::{
-    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Route, Turn, WeakLost, split,
+    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Reply, RouteSlot, Turn, WeakLost,
+    split,
 };
 use super::waiters::Waiters;
 use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Store, StoreError, WaitEvent};
@@ -49,7 +50,7 @@ impl StoreBackend<Arc<dyn Store>> {
 }
 
 impl<S: Store> Backend for StoreBackend<S> {
-    fn prepare(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn prepare(&self) -> Reply<'_, ()> {
         self.store.connect()
     }
 
@@ -69,12 +70,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         self.manager.as_ref().map(LockManager::store)
     }
 
-    fn acquire<'a>(
-        &'a self,
-        entry: Entry<'a>,
-        attempt: Attempt,
-        _: &'a mut Option<Arc<dyn Route>>,
-    ) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, _: RouteSlot<'a>) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let lock = Lock { asked_before: attempt == Attempt::Repeated, ..self.lock(&entry) };
             Ok(match self.ask(&[lock]).await? {
@@ -84,11 +80,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         })
     }
 
-    fn acquire_all<'a>(
-        &'a self,
-        entries: &'a [Entry<'a>],
-        _: &'a mut Option<Arc<dyn Route>>,
-    ) -> Boxed<'a, Result<AcquiredAll, StoreError>> {
+    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], _: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
         Box::pin(async move {
             Ok(match self.ask(&self.locks(entries)).await {
                 Ok(Ok(grant)) => AcquiredAll::Granted(grant.fencing_token),
@@ -103,7 +95,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         })
     }
 
-    fn wait<'a>(&'a self, entry: Entry<'a>, _: &'a mut Option<Arc<dyn Route>>) -> Boxed<'a, Result<Turn, StoreError>> {
+    fn wait<'a>(&'a self, entry: Entry<'a>, _: RouteSlot<'a>) -> Reply<'a, Turn> {
         Box::pin(async move {
             let first = self.waiters.join(&entry);
             let grant = match self.ask_in_queue(self.lock(&entry)).await? {
@@ -122,7 +114,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(async move { self.waiters.listen(waiter, listener).await })
     }
 
-    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
             let mut highest = None;
             for entry in entries {
@@ -155,7 +147,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         })
     }
 
-    fn release<'a>(&'a self, entry: Entry<'a>) -> Boxed<'a, Result<Released, StoreError>> {
+    fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released> {
         Box::pin(async move { self.release_all(&[entry]).await.pop().unwrap_or_else(no_answer) })
     }
 
