@@ -20,7 +20,6 @@ use std::any::Any;
 use std::ops::Deref;
 use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
@@ -208,22 +207,15 @@ impl Tested {
 
     /// Renews locks, and checks for each whether it was held.
     async fn renew_all(&self, locks: &[Lock<'_>], held: &[bool]) {
-        let answers = Answers::new(locks);
-        self.renew(locks, &|index, answer| answers.add(index, answer.map(|renewed| renewed == Renewed::Extended)))
-            .await;
-        answers.check("renew", ["Lost", "Extended"], held);
+        let answers = self.renew_answers(locks).await;
+        check_answers("renew", ["Lost", "Extended"], locks, held, &answers, |renewed| *renewed == Renewed::Extended);
     }
 
     /// Releases locks, and checks for each whether it was held.
     async fn release_all(&self, locks: &[Lock<'_>], held: &[bool]) {
-        let (answers, is_settled) = (Answers::new(locks), AtomicBool::new(true));
-        let answer = |index, answer: Result<Released, StoreError>| {
-            is_settled.fetch_and(!matches!(answer, Ok(Released { held: true, settled: false })), Ordering::Relaxed);
-            answers.add(index, answer.map(|released| released.held));
-        };
-        self.release(locks, &answer).await;
-        answers.check("release", ["held: false", "held: true"], held);
-        if !is_settled.into_inner() {
+        let answers = self.release_answers(locks).await;
+        check_answers("release", ["held: false", "held: true"], locks, held, &answers, |released| released.held);
+        if answers.iter().flatten().any(|answer| matches!(answer, Ok(Released { held: true, settled: false }))) {
             self.settle(&locks.iter().map(|lock| Lock { save: None, ..*lock }).collect::<Vec<_>>()).await;
         }
     }
@@ -231,16 +223,24 @@ impl Tested {
     /// Repeats a release until it is settled, as distlock does. A store that can't tell never says so.
     async fn settle(&self, locks: &[Lock<'_>]) {
         for pause in [1, 5, 20, 50, 100, 200, 300, 400, 0] {
-            let is_settled = AtomicBool::new(true);
-            let answer = |_, answer| {
-                is_settled.fetch_and(matches!(answer, Ok(Released { settled: true, .. })), Ordering::Relaxed);
-            };
-            self.release(locks, &answer).await;
-            if is_settled.into_inner() {
+            let answers = self.release_answers(locks).await;
+            if answers.iter().flatten().all(|answer| matches!(answer, Ok(Released { settled: true, .. }))) {
                 return;
             }
             sleep(Duration::from_millis(pause)).await;
         }
+    }
+
+    async fn renew_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Renewed>> {
+        let answers = Mutex::new(vec![Vec::new(); locks.len()]);
+        self.renew(locks, &|index, answer| answers.lock()[index].push(answer)).await;
+        answers.into_inner()
+    }
+
+    async fn release_answers(&self, locks: &[Lock<'_>]) -> Vec<Answers<Released>> {
+        let answers = Mutex::new(vec![Vec::new(); locks.len()]);
+        self.release(locks, &|index, answer| answers.lock()[index].push(answer)).await;
+        answers.into_inner()
     }
 }
 
@@ -251,36 +251,27 @@ fn not_done(key: &str, result: &str) -> ! {
     )
 }
 
-/// Whether each of several locks was held, as the store says.
-struct Answers<'a> {
-    locks: &'a [Lock<'a>],
-    by_lock: Mutex<Vec<Vec<Result<bool, StoreError>>>>,
-}
+/// All that a store has answered for one lock.
+type Answers<T> = Vec<Result<T, StoreError>>;
 
-impl<'a> Answers<'a> {
-    fn new(locks: &'a [Lock<'a>]) -> Answers<'a> {
-        Answers { locks, by_lock: Mutex::new(locks.iter().map(|_| Vec::new()).collect()) }
-    }
-
-    fn add(&self, index: usize, answer: Result<bool, StoreError>) {
-        self.by_lock.lock()[index].push(answer);
-    }
-
-    /// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't held, and for one that is.
-    fn check(self, method: &str, names: [&str; 2], held: &[bool]) {
-        let by_lock = self.by_lock.into_inner();
-        for (index, (answers, held)) in by_lock.iter().zip(held).enumerate() {
-            let answer = match &answers[..] {
-                [Ok(answer)] if answer == held => continue,
-                [Ok(answer)] => format!("`{}`", names[usize::from(*answer)]),
-                [Err(error)] => format!("the error `{error}`"),
-                answers => format!("{} answers", answers.len()),
-            };
-            let (Lock { key, owner, .. }, expected) = (self.locks[index], names[usize::from(*held)]);
-            let holds = if *held { "holds" } else { "doesn't hold" };
-            panic!(
-                "`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} {holds} `{key}`"
-            );
-        }
+/// Checks that each lock has one answer, and the right one. `names` are those for a lock that isn't held, and for one that is.
+fn check_answers<T>(
+    method: &str,
+    names: [&str; 2],
+    locks: &[Lock<'_>],
+    held: &[bool],
+    by_lock: &[Answers<T>],
+    is_held: fn(&T) -> bool,
+) {
+    for (index, (answers, held)) in by_lock.iter().zip(held).enumerate() {
+        let answer = match &answers[..] {
+            [Ok(answer)] if is_held(answer) == *held => continue,
+            [Ok(_)] => format!("`{}`", names[usize::from(!held)]),
+            [Err(error)] => format!("the error `{error}`"),
+            answers => format!("{} answers", answers.len()),
+        };
+        let (Lock { key, owner, .. }, expected) = (locks[index], names[usize::from(*held)]);
+        let holds = if *held { "holds" } else { "doesn't hold" };
+        panic!("`{method}` must answer `{expected}` for `locks[{index}]`, and not {answer}: {owner} {holds} `{key}`");
     }
 }

@@ -5,7 +5,6 @@ use tokio::time::timeout;
 
 use super::{PATIENCE, Rule, Tested, lock, rules};
 use crate::store::{Cause, Lock, StoreError};
-use crate::sync::Mutex;
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules!(
@@ -67,12 +66,8 @@ async fn a_revoked_lock_stays_held(store: Tested) {
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
         store.refused(lock(held.key, "ben")).await;
-        let is_revoked = Mutex::new(false);
-        let answer = |_, answer: Result<_, StoreError>| {
-            *is_revoked.lock() = answer.is_err_and(|error| error.is_revoked());
-        };
-        store.renew(&[held], &answer).await;
-        let is_revoked = is_revoked.into_inner();
+        let answers = store.renew_answers(&[held]).await;
+        let is_revoked = matches!(&answers[0][..], [.., Err(error)] if error.is_revoked());
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
     }
     store.released(held).await;
