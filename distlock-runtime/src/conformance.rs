@@ -22,7 +22,7 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{sleep, timeout};
 
 #[doc(hidden)]
@@ -82,7 +82,7 @@ fn text(panic: Box<dyn Any + Send>) -> String {
 }
 
 /// Waits for a task. If it panics, so does this.
-async fn joined<T>(task: JoinHandle<T>) -> T {
+async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
@@ -123,6 +123,10 @@ impl Tested {
     /// Whether the store has locks of a mode.
     fn has(&self, mode: LockMode) -> bool {
         self.check(&Lock { mode, ..lock("conformance", "anna") }).is_ok()
+    }
+
+    fn has_queue(&self) -> bool {
+        self.wait(lock("conformance", "anna"), &|_| ()).is_some()
     }
 
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {

@@ -25,7 +25,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         a_result_is_kept_for_its_time,
         the_result_of_one_of_several_keys_is_found,
     );
-    if store.wait(lock("conformance", "anna"), &|_| ()).is_some() {
+    if store.has_queue() {
         rules.extend(rules!(store, waiting_callers_get_the_result));
     }
     rules

@@ -17,7 +17,7 @@ use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 const BEAT: Duration = Duration::from_millis(500);
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
-    if store.wait(lock("conformance", "anna"), &|_| ()).is_none() {
+    if !store.has_queue() {
         return Vec::new();
     }
     let mut rules = rules!(
@@ -43,13 +43,6 @@ struct Waiting {
     task: JoinHandle<Grant>,
 }
 
-/// A caller that has waited, and holds the lock.
-struct Holding {
-    store: Tested,
-    lock: Lock<'static>,
-    grant: Grant,
-}
-
 impl Waiting {
     /// Returns as soon as the caller was refused, and so has its place in the queue.
     async fn begin(store: &Tested, lock: Lock<'static>) -> Waiting {
@@ -60,11 +53,9 @@ impl Waiting {
         Waiting { store: store.clone(), lock, task }
     }
 
-    async fn granted(self) -> Holding {
-        let Waiting { store, lock, task } = self;
-        let grant = timeout(PATIENCE, joined(task)).await;
-        let grant = grant.unwrap_or_else(|_| panic!("`wait` must grant `{}` to {} by now", lock.key, lock.owner));
-        Holding { store, lock, grant }
+    async fn granted(&mut self) -> Grant {
+        let grant = timeout(PATIENCE, joined(&mut self.task)).await;
+        grant.unwrap_or_else(|_| panic!("`wait` must grant `{}` to {} by now", self.lock.key, self.lock.owner))
     }
 
     fn still_waits(&self) -> bool {
@@ -76,12 +67,17 @@ impl Waiting {
         assert!(self.task.await.is_err(), "{} waits for {}", self.lock.owner, self.lock.key);
         self.store.not_released(self.lock).await;
     }
-}
 
-impl Holding {
-    async fn release(self) {
+    async fn release(&self) {
         self.store.renewed(self.lock).await;
         self.store.released(self.lock).await;
+    }
+
+    /// Checks that this caller gets the lock, and that the lock is free after its release.
+    async fn comes_last(mut self) {
+        self.granted().await;
+        self.release().await;
+        self.store.free(self.lock.key).await;
     }
 }
 
@@ -104,44 +100,40 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
     }
 }
 
+/// Acquires a lock, and lets ben and then cara wait for it.
+async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting) {
+    store.granted(holder).await;
+    (Waiting::begin(store, lock(holder.key, "ben")).await, Waiting::begin(store, lock(holder.key, "cara")).await)
+}
+
 async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     let key = "conformance:queue";
     let anna = lock(key, "anna");
-    store.granted(anna).await;
-    let ben = Waiting::begin(&store, lock(key, "ben")).await;
-    let cara = Waiting::begin(&store, lock(key, "cara")).await;
+    let (mut ben, cara) = two_behind(&store, anna).await;
     store.released(anna).await;
-    let ben = ben.granted().await;
-    assert!(ben.grant.contended, "a caller hears that others wait");
+    assert!(ben.granted().await.contended, "a caller hears that others wait");
     assert!(cara.still_waits(), "a lock has one holder");
     store.refused(lock(key, "dan")).await;
     ben.release().await;
-    cara.granted().await.release().await;
-    store.free(key).await;
+    cara.comes_last().await;
 }
 
 async fn a_waiting_caller_can_give_up(store: Tested) {
     let key = "conformance:queue:gives-up";
     let anna = lock(key, "anna");
-    store.granted(anna).await;
-    let ben = Waiting::begin(&store, lock(key, "ben")).await;
-    let cara = Waiting::begin(&store, lock(key, "cara")).await;
+    let (ben, cara) = two_behind(&store, anna).await;
     ben.give_up().await;
     store.released(anna).await;
-    cara.granted().await.release().await;
-    store.free(key).await;
+    cara.comes_last().await;
 }
 
 async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
     let key = "conformance:queue:expiry";
-    store.granted(Lock { ttl: SHORT, ..lock(key, "anna") }).await;
-    let ben = Waiting::begin(&store, lock(key, "ben")).await;
-    let cara = Waiting::begin(&store, lock(key, "cara")).await;
-    let ben = ben.granted().await;
+    let (mut ben, cara) = two_behind(&store, Lock { ttl: SHORT, ..lock(key, "anna") }).await;
+    ben.granted().await;
     assert!(cara.still_waits(), "a lock has one holder");
     ben.release().await;
-    cara.granted().await.release().await;
-    store.free(key).await;
+    cara.comes_last().await;
 }
 
 async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
@@ -156,9 +148,9 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
     };
     let ben = store.wait(silent, &news).expect("the store has a queue");
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else { panic!("a lock has one holder") };
-    let cara = Waiting::begin(&store, lock(key, "cara")).await;
+    let mut cara = Waiting::begin(&store, lock(key, "cara")).await;
     store.released(anna).await;
-    let cara = cara.granted().await;
+    cara.granted().await;
     drop(ben);
     store.release(&[silent], &|_, _| ()).await;
     cara.release().await;
@@ -170,21 +162,21 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
     let reader = |owner| Lock { mode: LockMode::Read, ..lock(key, owner) };
     let anna = lock(key, "anna");
     store.granted(anna).await;
-    let ben = Waiting::begin(&store, reader("ben")).await;
-    let cara = Waiting::begin(&store, reader("cara")).await;
-    let dan = Waiting::begin(&store, lock(key, "dan")).await;
+    let mut ben = Waiting::begin(&store, reader("ben")).await;
+    let mut cara = Waiting::begin(&store, reader("cara")).await;
+    let mut dan = Waiting::begin(&store, lock(key, "dan")).await;
     let eva = Waiting::begin(&store, reader("eva")).await;
     store.released(anna).await;
-    let (ben, cara) = (ben.granted().await, cara.granted().await);
+    ben.granted().await;
+    cara.granted().await;
     store.refused(reader("finn")).await;
     ben.release().await;
     assert!(dan.still_waits() && eva.still_waits(), "a writer waits for all readers, and later readers for the writer");
     cara.release().await;
-    let dan = dan.granted().await;
+    dan.granted().await;
     assert!(eva.still_waits(), "a writer holds the lock alone");
     dan.release().await;
-    eva.granted().await.release().await;
-    store.free(key).await;
+    eva.comes_last().await;
 }
 
 async fn each_permit_goes_to_the_next_caller(store: Tested) {
@@ -193,13 +185,13 @@ async fn each_permit_goes_to_the_next_caller(store: Tested) {
     let ben = permit("ben");
     store.granted(Lock { ttl: SHORT, ..permit("anna") }).await;
     store.granted(ben).await;
-    let cara = Waiting::begin(&store, permit("cara")).await;
-    let dan = Waiting::begin(&store, permit("dan")).await;
-    let cara = cara.granted().await;
+    let mut cara = Waiting::begin(&store, permit("cara")).await;
+    let mut dan = Waiting::begin(&store, permit("dan")).await;
+    cara.granted().await;
     assert!(dan.still_waits(), "there are two permits");
     store.refused(permit("eva")).await;
     store.released(ben).await;
-    let dan = dan.granted().await;
+    dan.granted().await;
     cara.release().await;
     dan.release().await;
     store.free(key).await;
