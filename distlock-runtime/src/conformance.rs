@@ -136,6 +136,10 @@ impl Tested {
         answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
     }
 
+    async fn is_granted(&self, lock: Lock<'_>) -> bool {
+        matches!(self.ask(&[lock]).await, Acquired::Granted(_))
+    }
+
     async fn granted(&self, lock: Lock<'_>) -> Grant {
         let Lock { key, owner, mode, .. } = lock;
         let option = if mode.is_shared() || lock.fenced { ", or refuse this option in `check`" } else { "" };

@@ -46,7 +46,7 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
     for _ in 0..10 {
         let race = [(); 10].map(|()| {
             let (store, lock) = (store.clone(), lock(key, "anna"));
-            tokio::spawn(async move { (lock, matches!(store.ask(&[lock]).await, Acquired::Granted(_))) })
+            tokio::spawn(async move { (lock, store.is_granted(lock).await) })
         });
         let (callers, held): (Vec<_>, Vec<_>) = join_all(race.map(joined)).await.into_iter().unzip();
         // A store on several servers may refuse all of them.
@@ -65,7 +65,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
     let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..lock("", "anna") }).collect();
     for lock in &locks {
         let (key, length) = (lock.key, lock.key.len());
-        let is_free = matches!(store.ask(&[*lock]).await, Acquired::Granted(_));
+        let is_free = store.is_granted(*lock).await;
         assert!(is_free, "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes");
     }
     store.release_all(&locks, &[true; 10]).await;
@@ -112,7 +112,7 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
         sleep(SHORT / 3).await;
         begun = Instant::now();
         store.renewed(anna).await;
-        if matches!(store.ask(&[ben]).await, Acquired::Granted(_)) {
+        if store.is_granted(ben).await {
             // Only a very slow machine takes a whole ttl for two requests.
             assert!(begun.elapsed() >= SHORT, "`acquire` granted `{key}` {:?} after its renewal", begun.elapsed());
             break;
@@ -154,7 +154,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     // If a request is still on its way, it arrives now.
     sleep(Duration::from_millis(500)).await;
     let ben = lock(key, "ben");
-    let is_free = matches!(store.ask(&[ben]).await, Acquired::Granted(_));
+    let is_free = store.is_granted(ben).await;
     assert!(is_free, "a dropped `acquire` set `{key}` after `release`; wait for it there, or answer `settled: false`");
     store.released(ben).await;
 }

@@ -38,7 +38,8 @@ fn idempotent(key: &'static str, owner: &'static str) -> Lock<'static> {
 /// The saved result of a key, and nothing if the lock is granted instead.
 async fn result(store: &Tested, key: &'static str) -> Option<String> {
     let last = idempotent(key, "last");
-    let known = store.result(last).await.expect("`result` returns what is saved");
+    let read = || async { store.result(last).await.expect("`result` returns what is saved") };
+    let known = read().await;
     match store.ask(&[last]).await {
         Acquired::Done(result) => {
             assert!(
@@ -49,12 +50,19 @@ async fn result(store: &Tested, key: &'static str) -> Option<String> {
         }
         Acquired::Granted(_) => {
             store.released(last).await;
-            let known = store.result(last).await.expect("`result` returns what is saved");
-            assert_eq!(known, None, "`{key}` has no result");
+            assert_eq!(read().await, None, "`{key}` has no result");
             None
         }
         Acquired::Refused(refusal) => panic!("`{key}` must be free, but {} holds it", refusal.holder),
     }
+}
+
+/// Lets anna acquire the lock, and release it with a result.
+async fn saved(store: &Tested, key: &'static str, save: Save<'_>) -> Lock<'static> {
+    let anna = idempotent(key, "anna");
+    store.granted(anna).await;
+    store.released(Lock { save: Some(save), ..anna }).await;
+    anna
 }
 
 async fn forgotten(store: &Tested, key: &'static str) {
@@ -66,9 +74,7 @@ async fn forgotten(store: &Tested, key: &'static str) {
 
 async fn a_release_saves_the_result(store: Tested) {
     let key = "conformance:result";
-    let anna = idempotent(key, "anna");
-    store.granted(anna).await;
-    store.released(Lock { save: Some(ONE), ..anna }).await;
+    saved(&store, key, ONE).await;
     assert_eq!(result(&store, key).await.as_deref(), Some(ONE.result), "`release` must save the result of `{key}`");
     // A call that isn't idempotent gets the lock.
     let ben = lock(key, "ben");
@@ -141,9 +147,7 @@ async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
 
 async fn a_result_is_kept_for_its_time(store: Tested) {
     let key = "conformance:result-for-a-second";
-    let anna = idempotent(key, "anna");
-    store.granted(anna).await;
-    store.released(Lock { save: Some(Save { keep: Duration::from_secs(1), ..ONE }), ..anna }).await;
+    saved(&store, key, Save { keep: Duration::from_secs(1), ..ONE }).await;
     let ended = async {
         while result(&store, key).await.is_some() {
             sleep(Duration::from_millis(50)).await;
@@ -154,10 +158,8 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
     let keys = ["conformance:results:1", "conformance:results:2"];
-    let first = idempotent(keys[0], "anna");
+    let first = saved(&store, keys[0], ONE).await;
     let ben = lock(keys[0], "ben");
-    store.granted(first).await;
-    store.released(Lock { save: Some(ONE), ..first }).await;
     store.granted(ben).await;
     let both = [Lock { idempotent: false, key: keys[1], ..first }, first];
     let answer = store.ask(&both).await;

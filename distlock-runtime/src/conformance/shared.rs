@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::exclusive::none_if_one_is_held;
 use super::{LONG, PATIENCE, Rule, SHORT, Tested, lock, rules};
-use crate::store::{Acquired, Lock, LockMode};
+use crate::store::{Lock, LockMode};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     if modes(store, 1).is_empty() {
@@ -148,7 +148,7 @@ const NEXT_TRY: Duration = Duration::from_millis(1_500);
 
 /// Checks that a newcomer is refused for a second after a caller has announced its next try. Returns `false` if asking took longer.
 async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
-    if let Acquired::Granted(_) = store.ask(&[lock]).await {
+    if store.is_granted(lock).await {
         let Lock { key, owner, .. } = lock;
         assert!(
             begun.elapsed() > Duration::from_secs(1),
