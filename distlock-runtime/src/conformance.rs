@@ -53,7 +53,7 @@ pub async fn check(store: Arc<dyn Store>) {
     store.connect().await.unwrap_or_else(|error| panic!("`connect` returned an error: {error}"));
     let attended = store.clone();
     let background = tokio::spawn(async move { attended.run_in_background(Arc::new(|_| ())).await });
-    let store = Tested(store);
+    let store = Tested { store, key: "conformance" };
     let rules = [
         exclusive::rules(&store),
         fencing::rules(&store),
@@ -92,41 +92,53 @@ struct Rule {
     task: JoinHandle<()>,
 }
 
-/// Begins to check rules, each of which is a function.
+/// Begins to check rules, each of which is a function. Each gets the store with a key that is named after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
-        vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.clone())) }),+]
+        vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.on(concat!("conformance:", stringify!($rule))))) }),+]
     };
 }
 use rules;
 
-/// An exclusive lock for a new acquisition by `owner`.
-fn lock(key: &'static str, owner: &'static str) -> Lock<'static> {
-    // A UUID. The few that a test makes stay in memory.
-    let token = format!("{:08x}-0000-4000-8000-{:012x}", fastrand::u32(..), fastrand::u64(..1 << 48)).leak();
-    Lock { owner, ..Lock::new(key, token, LONG) }
-}
-
-/// The store under test. Each method below sends a request, and panics unless the answer is the one that its name says.
+/// The store under test, and the key of a rule. Each async method below sends a request, and panics unless the answer is the one that its name says.
 #[derive(Clone)]
-struct Tested(Arc<dyn Store>);
+struct Tested {
+    store: Arc<dyn Store>,
+    key: &'static str,
+}
 
 impl Deref for Tested {
     type Target = dyn Store;
 
     fn deref(&self) -> &dyn Store {
-        &*self.0
+        &*self.store
     }
 }
 
 impl Tested {
+    /// The same store, with another key.
+    fn on(&self, key: &'static str) -> Tested {
+        Tested { key, ..self.clone() }
+    }
+
+    /// An exclusive lock for a new acquisition by `owner`.
+    fn lock(&self, owner: &'static str) -> Lock<'static> {
+        // A UUID. The few that a test makes stay in memory.
+        let token = format!("{:08x}-0000-4000-8000-{:012x}", fastrand::u32(..), fastrand::u64(..1 << 48)).leak();
+        Lock { owner, ..Lock::new(self.key, token, LONG) }
+    }
+
+    fn shared(&self, mode: LockMode, owner: &'static str) -> Lock<'static> {
+        Lock { mode, ..self.lock(owner) }
+    }
+
     /// Whether the store has locks of a mode.
     fn has(&self, mode: LockMode) -> bool {
-        self.check(&Lock { mode, ..lock("conformance", "anna") }).is_ok()
+        self.check(&self.shared(mode, "anna")).is_ok()
     }
 
     fn has_queue(&self) -> bool {
-        self.wait(lock("conformance", "anna"), &|_| ()).is_some()
+        self.wait(self.lock("anna"), &|_| ()).is_some()
     }
 
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
@@ -186,9 +198,9 @@ impl Tested {
         }
     }
 
-    /// Checks that nobody holds a lock, by acquiring it alone.
-    async fn free(&self, key: &'static str) {
-        let last = lock(key, "last");
+    /// Checks that nobody holds the lock on the key, by acquiring it alone.
+    async fn free(&self) {
+        let last = self.lock("last");
         self.granted_in_the_end(&[last]).await;
         self.released(last).await;
     }

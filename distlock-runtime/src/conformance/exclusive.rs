@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{LONG, Rule, SHORT, Tested, joined, lock, rules};
+use super::{LONG, Rule, SHORT, Tested, joined, rules};
 use crate::store::{Acquired, Lock};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -27,8 +27,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 }
 
 async fn a_lock_has_one_holder(store: Tested) {
-    let key = "conformance:one-holder";
-    let (anna, ben) = (lock(key, "anna"), lock(key, "ben"));
+    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
     store.granted(anna).await;
     let refusal = store.refused(ben).await;
     assert_eq!((refusal.index, refusal.holder.as_str()), (0, "anna"), "a refusal names the holder");
@@ -42,10 +41,10 @@ async fn a_lock_has_one_holder(store: Tested) {
 }
 
 async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
-    let key = "conformance:race";
+    let key = store.key;
     for _ in 0..10 {
         let race = [(); 10].map(|()| {
-            let (store, lock) = (store.clone(), lock(key, "anna"));
+            let (store, lock) = (store.clone(), store.lock("anna"));
             tokio::spawn(async move { (lock, store.is_granted(lock).await) })
         });
         let (callers, held): (Vec<_>, Vec<_>) = join_all(race.map(joined)).await.into_iter().unzip();
@@ -53,7 +52,7 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
         let holders = held.iter().filter(|held| **held).count();
         assert!(holders < 2, "`acquire` granted `{key}` to {holders} callers; compare and set in one step");
         store.release_all(&callers, &held).await;
-        store.free(key).await;
+        store.free().await;
     }
 }
 
@@ -62,7 +61,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
         ["a", "A", "ä", "ö", "🔒", "🔑", "a ", "/a", ".a", "_a", ":a"].map(|end| format!("conformance:key:{end}"));
     let long = ["a", "b"].map(|end| format!("{:-<1023}{end}", "conformance:key:"));
     let keys = [&short[..], &long].concat();
-    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..lock("", "anna") }).collect();
+    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..store.lock("anna") }).collect();
     for lock in &locks {
         let (key, length) = (lock.key, lock.key.len());
         let is_free = store.is_granted(*lock).await;
@@ -73,29 +72,26 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
 
 /// An answer may be lost, so that the caller asks again.
 async fn a_lock_with_our_token_is_ours(store: Tested) {
-    let key = "conformance:ours";
-    let anna = lock(key, "anna");
+    let anna = store.lock("anna");
     store.granted(Lock { ttl: SHORT, ..anna }).await;
     store.granted(anna).await;
     sleep(SHORT * 4 / 3).await;
-    store.refused(lock(key, "ben")).await;
+    store.refused(store.lock("ben")).await;
     store.released(anna).await;
-    store.free(key).await;
+    store.free().await;
 }
 
 async fn only_the_holder_releases_a_lock(store: Tested) {
-    let key = "conformance:release";
-    let (anna, ben) = (lock(key, "anna"), lock(key, "ben"));
+    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
     store.granted(anna).await;
     store.not_released(ben).await;
     store.released(anna).await;
     store.not_released(anna).await;
-    store.free(key).await;
+    store.free().await;
 }
 
 async fn only_the_holder_renews_a_lock(store: Tested) {
-    let key = "conformance:renewal";
-    let (anna, ben) = (lock(key, "anna"), lock(key, "ben"));
+    let (anna, ben) = (store.lock("anna"), store.lock("ben"));
     store.not_renewed(ben).await;
     store.granted(anna).await;
     store.not_renewed(ben).await;
@@ -104,8 +100,8 @@ async fn only_the_holder_renews_a_lock(store: Tested) {
 }
 
 async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
-    let key = "conformance:expiry";
-    let (anna, ben) = (Lock { ttl: SHORT, ..lock(key, "anna") }, lock(key, "ben"));
+    let key = store.key;
+    let (anna, ben) = (Lock { ttl: SHORT, ..store.lock("anna") }, store.lock("ben"));
     store.granted(anna).await;
     let mut begun = Instant::now();
     for _ in 0..4 {
@@ -125,9 +121,8 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
 }
 
 async fn a_lease_lasts_for_its_ttl(store: Tested) {
-    let key = "conformance:ttl";
-    let (begun, ben) = (Instant::now(), lock(key, "ben"));
-    store.granted(Lock { ttl: SHORT, ..lock(key, "anna") }).await;
+    let (begun, ben) = (Instant::now(), store.lock("ben"));
+    store.granted(Lock { ttl: SHORT, ..store.lock("anna") }).await;
     granted_after_the_ttl(&store, ben, begun).await;
     store.released(ben).await;
 }
@@ -146,14 +141,14 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
 }
 
 async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
-    let key = "conformance:dropped-acquire";
-    let anna = [lock(key, "anna")];
+    let key = store.key;
+    let anna = [store.lock("anna")];
     // This polls once.
     drop(store.acquire(&anna).now_or_never());
     store.settle(&anna).await;
     // If a request is still on its way, it arrives now.
     sleep(Duration::from_millis(500)).await;
-    let ben = lock(key, "ben");
+    let ben = store.lock("ben");
     let is_free = store.is_granted(ben).await;
     assert!(is_free, "a dropped `acquire` set `{key}` after `release`; wait for it there, or answer `settled: false`");
     store.released(ben).await;
@@ -161,7 +156,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
 
 async fn each_of_many_locks_has_its_answer(store: Tested) {
     let keys: Vec<_> = (0..600).map(|number| format!("conformance:many:{number}")).collect();
-    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..lock("", "anna") }).collect();
+    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..store.lock("anna") }).collect();
     // One by one, a busy server would take longer than the first lease lasts.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
@@ -173,7 +168,7 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
 
 async fn several_locks_are_acquired_or_none(store: Tested) {
     let keys = ["conformance:several:1", "conformance:several:2", "conformance:several:3"];
-    let first = lock(keys[0], "anna");
+    let first = store.lock("anna");
     let anna = keys.map(|key| Lock { key, ..first });
     none_if_one_is_held(&store, &anna, "a lock").await;
     // An answer may be lost, so that the caller asks again.
@@ -185,7 +180,7 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
 
 /// Checks that a caller gets none of its locks while ben holds the second one. `name` is what a message calls ben's lock.
 pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 3], name: &str) {
-    let ben = lock(locks[1].key, "ben");
+    let ben = store.on(locks[1].key).lock("ben");
     store.granted(ben).await;
     match store.ask(locks).await {
         Acquired::Refused(refusal) => {
@@ -193,7 +188,7 @@ pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 
         }
         other => panic!("{name} has two holders: {other:?}"),
     }
-    store.free(locks[0].key).await;
-    store.free(locks[2].key).await;
+    store.on(locks[0].key).free().await;
+    store.on(locks[2].key).free().await;
     store.released(ben).await;
 }

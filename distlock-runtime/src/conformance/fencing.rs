@@ -1,12 +1,12 @@
 //! The rules for fencing tokens.
 
 use super::operator::implemented;
-use super::{Rule, Tested, lock, rules};
+use super::{Rule, Tested, rules};
 use crate::FencingToken;
 use crate::store::{Grant, Lock};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
-    if store.check(&fenced("conformance", "anna")).is_err() {
+    if store.check(&fenced(store, "anna")).is_err() {
         return Vec::new();
     }
     rules!(
@@ -17,8 +17,8 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     )
 }
 
-fn fenced(key: &'static str, owner: &'static str) -> Lock<'static> {
-    Lock { fenced: true, ..lock(key, owner) }
+fn fenced(store: &Tested, owner: &'static str) -> Lock<'static> {
+    Lock { fenced: true, ..store.lock(owner) }
 }
 
 /// The fencing token of a lock, which must be a step above the last one.
@@ -32,7 +32,7 @@ fn token(grant: Grant, last: u64) -> u64 {
 async fn tokens_of_a_lock_rise(store: Tested) {
     let mut last = 0;
     for owner in ["anna", "ben"] {
-        let lock = fenced("conformance:fencing", owner);
+        let lock = fenced(&store, owner);
         // An answer may be lost, so that the caller asks again.
         for _ in 0..2 {
             last = token(store.granted(lock).await, last);
@@ -47,11 +47,11 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
     for key in keys {
         // This lock is ahead of the other one.
         for _ in 0..3 {
-            let lock = fenced(key, "ben");
+            let lock = fenced(&store.on(key), "ben");
             last = last.max(token(store.granted(lock).await, 0));
             store.released(lock).await;
         }
-        let first = fenced(keys[0], "anna");
+        let first = fenced(&store, "anna");
         let both = keys.map(|key| Lock { key, ..first });
         last = token(store.granted_in_the_end(&both).await, last);
         store.release_all(&both, &[true; 2]).await;
@@ -59,15 +59,15 @@ async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
 }
 
 async fn only_a_holder_gets_a_later_token(store: Tested) {
-    let held = fenced("conformance:fencing:later", "anna");
+    let held = fenced(&store, "anna");
     let first = token(store.granted(held).await, 0);
     if let Some(later) = implemented("fencing_token", store.fencing_token(held).await) {
         let is_higher = later.is_some_and(|later| later.get() > first);
         assert!(is_higher, "`fencing_token` must give the holder a token above {first}, and not {later:?}");
     }
     let has_none = async |lock| implemented("fencing_token", store.fencing_token(lock).await).flatten().is_none();
-    assert!(has_none(fenced(held.key, "ben")).await, "`fencing_token` must return `None` if another holds the lock");
+    assert!(has_none(fenced(&store, "ben")).await, "`fencing_token` must return `None` if another holds the lock");
     store.released(held).await;
     assert!(has_none(held).await, "`fencing_token` must return `None` after the release");
-    store.free(held.key).await;
+    store.free().await;
 }

@@ -41,12 +41,18 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
 
 async fn manager(store: &Tested) -> LockManager {
     LockManager::builder()
-        .store(store.0.clone())
+        .store(store.store.clone())
         .owner(OWNER)
         .command_timeout(SHORT)
         .build()
         .await
         .expect("a lock manager can use the store")
+}
+
+/// Returns what makes requests for the key, all of one lock manager.
+async fn requests(store: &Tested) -> impl Fn() -> LockRequest {
+    let (locks, key) = (manager(store).await, store.key);
+    move || locks.lock(key)
 }
 
 async fn acquired(request: LockRequest) -> LockGuard {
@@ -75,23 +81,23 @@ fn is_lost(result: Result<(), LockError>, expected: LostReason) {
 }
 
 async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:managed");
-    let guard = acquired(locks.lock(key)).await;
-    match locks.lock(key).retry(1).acquire().await {
+    let request = requests(&store).await;
+    let guard = acquired(request()).await;
+    match request().retry(1).acquire().await {
         Err(LockError::Busy { holder, attempts, .. }) => {
             assert_eq!((holder.as_str(), attempts), (OWNER, 2), "the error names the holder and the attempts");
         }
         other => panic!("a held lock is busy, not {other:?}"),
     }
     freed(guard).await;
-    freed(acquired(locks.lock(key)).await).await;
+    freed(acquired(request()).await).await;
 }
 
 async fn a_dropped_guard_frees_its_lock(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:dropped");
-    drop(acquired(locks.lock(key)).await);
+    let request = requests(&store).await;
+    drop(acquired(request()).await);
     // The attempts take much less time than the lease, and much more than a release.
-    freed(acquired(locks.lock(key).retry(100)).await).await;
+    freed(acquired(request().retry(100)).await).await;
 }
 
 async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
@@ -112,31 +118,31 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
 }
 
 async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
-    let request = manager(&store).await.lock("conformance:not-renewed").ttl(SHORT).watchdog(false);
+    let request = manager(&store).await.lock(store.key).ttl(SHORT).watchdog(false);
     is_lost(request.run(endless()).await, LostReason::Expired);
 }
 
 async fn a_deleted_lock_is_noticed(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:deleted");
-    let guard = acquired(locks.lock(key).ttl(SHORT)).await;
-    delete_and_await_the_loss(&store, &guard, key, LockMode::Exclusive).await;
+    let request = requests(&store).await;
+    let guard = acquired(request().ttl(SHORT)).await;
+    delete_and_await_the_loss(&store, &guard, LockMode::Exclusive).await;
 }
 
 /// Releases the lock of a guard in the store, without its lock manager.
-async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, key: &str, mode: LockMode) {
+async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: LockMode) {
     let token = guard.lease().token().to_string();
-    store.released(Lock { mode, owner: OWNER, ..Lock::new(key, &token, SHORT) }).await;
+    store.released(Lock { mode, owner: OWNER, ..Lock::new(store.key, &token, SHORT) }).await;
     let lost = timeout(PATIENCE, guard.lease().lost()).await.expect("a renewal notices that the lock is gone");
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
 }
 
 async fn max_hold_stops_the_function(store: Tested) {
-    let request = manager(&store).await.lock("conformance:max-hold").ttl(SHORT).max_hold(SHORT * 2);
+    let request = manager(&store).await.lock(store.key).ttl(SHORT).max_hold(SHORT * 2);
     is_lost(request.run(endless()).await, LostReason::HeldTooLong);
 }
 
 async fn a_shutdown_frees_all_locks(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:shutdown");
+    let (locks, key) = (manager(&store).await, store.key);
     let started = Arc::new(Notify::new());
     let starts = started.clone();
     let call = tokio::spawn(locks.lock(key).run(async move {
@@ -146,69 +152,69 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
     started.notified().await;
     locks.shutdown(Duration::ZERO).await;
     is_lost(call.await.expect("the call ends"), LostReason::Shutdown);
-    store.free(key).await;
+    store.free().await;
     let refused = locks.lock(key).acquire().await;
     assert!(matches!(refused, Err(LockError::ShuttingDown)), "a closed lock manager refuses calls");
 }
 
 async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:managed:readers");
-    let reader = || locks.lock(key).mode(Mode::Read);
+    let request = requests(&store).await;
+    let reader = || request().mode(Mode::Read);
     let (one, other) = (acquired(reader()).await, acquired(reader()).await);
-    match locks.lock(key).mode(Mode::Write).acquire().await {
+    match request().mode(Mode::Write).acquire().await {
         Err(LockError::Busy { holder, .. }) => {
             assert_eq!(holder, format!("{OWNER} and 1 other"), "the error names a holder and counts the others");
         }
         result => panic!("a lock with readers is busy for writers, not {result:?}"),
     }
     freed(one).await;
-    is_busy(locks.lock(key)).await;
+    is_busy(request()).await;
     // A dropped guard frees only its own share.
     drop(acquired(reader()).await);
     other.lease().ensure_held().expect("the other reader goes on");
     freed(other).await;
-    let writer = acquired(locks.lock(key).mode(Mode::Write).retry(100)).await;
+    let writer = acquired(request().mode(Mode::Write).retry(100)).await;
     is_busy(reader()).await;
     freed(writer).await;
 }
 
 async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:deleted:read");
-    let reader = || locks.lock(key).mode(Mode::Read).ttl(SHORT);
+    let request = requests(&store).await;
+    let reader = || request().mode(Mode::Read).ttl(SHORT);
     let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
-    delete_and_await_the_loss(&store, &deleted, key, LockMode::Read).await;
+    delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
     is_lost(reader().watchdog(false).run(endless()).await, LostReason::Expired);
     kept.lease().ensure_held().expect("the other reader goes on");
     freed(kept).await;
 }
 
 async fn a_read_lock_becomes_no_write_lock(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:upgrade");
+    let request = requests(&store).await;
     let steps = AtomicUsize::new(0);
     let step = || async {
         steps.fetch_add(1, Ordering::Relaxed);
         Ok::<(), LockError>(())
     };
     let reads = async {
-        let writer = locks.lock(key).mode(Mode::Write).wait(LONG * 60).run(step()).await;
+        let writer = request().mode(Mode::Write).wait(LONG * 60).run(step()).await;
         assert!(matches!(writer, Err(LockError::UpgradeNotSupported { .. })), "an upgrade is refused: {writer:?}");
-        locks.lock(key).mode(Mode::Read).run(step()).await
+        request().mode(Mode::Read).run(step()).await
     };
-    let reader = timeout(PATIENCE, locks.lock(key).mode(Mode::Read).run(reads)).await;
+    let reader = timeout(PATIENCE, request().mode(Mode::Read).run(reads)).await;
     reader.expect("an upgrade is refused at once").expect("a reader reads inside of a reader");
-    let writes = async { locks.lock(key).mode(Mode::Read).run(step()).await };
-    locks.lock(key).mode(Mode::Write).run(writes).await.expect("a reader reads inside of a writer");
+    let writes = async { request().mode(Mode::Read).run(step()).await };
+    request().mode(Mode::Write).run(writes).await.expect("a reader reads inside of a writer");
     assert_eq!(steps.load(Ordering::Relaxed), 2, "the readers ran, and the writer did not");
 }
 
 async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
-    let (locks, key) = (manager(&store).await, "conformance:managed:permits");
-    let permit = || locks.lock(key).permits(2).ttl(SHORT);
+    let request = requests(&store).await;
+    let permit = || request().permits(2).ttl(SHORT);
     let (one, other) = (acquired(permit()).await, acquired(permit()).await);
     // Two leases pass.
     sleep(SHORT * 2).await;
     is_busy(permit()).await;
-    is_busy(locks.lock(key)).await;
+    is_busy(request()).await;
     freed(one).await;
     freed(acquired(permit()).await).await;
     freed(other).await;
@@ -216,7 +222,7 @@ async fn a_call_gets_a_free_permit_and_no_other(store: Tested) {
 
 async fn a_shutdown_frees_permits(store: Tested) {
     let (locks, closing) = (manager(&store).await, manager(&store).await);
-    let permit = |locks: &LockManager| locks.lock("conformance:shutdown:permits").permits(3);
+    let permit = |locks: &LockManager| locks.lock(store.key).permits(3);
     let kept = acquired(permit(&locks)).await;
     let guards = [acquired(permit(&closing)).await, acquired(permit(&closing)).await];
     is_busy(permit(&locks)).await;

@@ -3,7 +3,7 @@
 use futures_util::TryStreamExt;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, Tested, lock, rules};
+use super::{PATIENCE, Rule, Tested, rules};
 use crate::store::{Cause, Lock, StoreError};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -27,15 +27,15 @@ pub(super) fn implemented<T>(method: &str, answer: Result<T, StoreError>) -> Opt
 }
 
 async fn a_ping_takes_no_lock(store: Tested) {
-    let probe = Lock { timeout: PATIENCE, ..lock("conformance:ping", "anna") };
+    let probe = Lock { timeout: PATIENCE, ..store.lock("anna") };
     implemented("ping", store.ping(probe).await);
     assert!(store.shard(probe.key).is_none_or(|shard| shard.max_in_flight > 0), "a shard must allow a request");
     store.not_released(probe).await;
-    store.free(probe.key).await;
+    store.free().await;
 }
 
 async fn status_names_the_holder(store: Tested) {
-    let held = Lock { timeout: PATIENCE, ..lock("conformance:status", "anna") };
+    let held = Lock { timeout: PATIENCE, ..store.lock("anna") };
     let owners = async || {
         let status = implemented("status", store.status(Lock { token: "", ..held }).await)?;
         Some(status.holders.into_iter().map(|holder| holder.owner).collect::<Vec<_>>())
@@ -47,7 +47,8 @@ async fn status_names_the_holder(store: Tested) {
 }
 
 async fn a_list_has_the_held_locks(store: Tested) {
-    let locks = ["conformance:list:held", "conformance:list:free", "conformance:other"].map(|key| lock(key, "anna"));
+    let locks =
+        ["conformance:list:held", "conformance:list:free", "conformance:other"].map(|key| store.on(key).lock("anna"));
     for lock in locks {
         store.granted(lock).await;
     }
@@ -61,11 +62,11 @@ async fn a_list_has_the_held_locks(store: Tested) {
 }
 
 async fn a_revoked_lock_stays_held(store: Tested) {
-    let held = Lock { timeout: PATIENCE, ..lock("conformance:revoke", "anna") };
+    let held = Lock { timeout: PATIENCE, ..store.lock("anna") };
     store.granted(held).await;
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
-        store.refused(lock(held.key, "ben")).await;
+        store.refused(store.lock("ben")).await;
         let answers = store.renew_answers(&[held]).await;
         let is_revoked = matches!(&answers[0][..], [.., Err(error)] if error.is_revoked());
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
@@ -74,13 +75,13 @@ async fn a_revoked_lock_stays_held(store: Tested) {
 }
 
 async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
-    let held = lock("conformance:migrate", "anna");
+    let held = store.lock("anna");
     store.granted(held).await;
     // The store's user may lack the right to migrate.
     if store.migrate().await.is_ok() {
         store.migrate().await.unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
     timeout(PATIENCE, store.diagnose(PATIENCE / 10)).await.expect("`diagnose` must keep to its timeout");
-    store.refused(lock(held.key, "ben")).await;
+    store.refused(store.lock("ben")).await;
     store.released(held).await;
 }

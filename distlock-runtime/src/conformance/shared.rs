@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::exclusive::none_if_one_is_held;
-use super::{LONG, PATIENCE, Rule, SHORT, Tested, lock, rules};
+use super::{LONG, PATIENCE, Rule, SHORT, Tested, rules};
 use crate::store::{Lock, LockMode};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -35,16 +35,11 @@ fn modes(store: &Tested, permits: u32) -> Vec<LockMode> {
     [LockMode::Read, LockMode::Permits(permits)].into_iter().filter(|mode| store.has(*mode)).collect()
 }
 
-fn shared(mode: LockMode, key: &'static str, owner: &'static str) -> Lock<'static> {
-    Lock { mode, ..lock(key, owner) }
-}
-
 async fn callers_share_a_lock_in_one_mode(store: Tested) {
-    let key = "conformance:modes";
     let modes = [modes(&store, 2), vec![LockMode::Exclusive]].concat();
     for first in &modes {
         for second in &modes {
-            let (anna, ben) = (shared(*first, key, "anna"), shared(*second, key, "ben"));
+            let (anna, ben) = (store.shared(*first, "anna"), store.shared(*second, "ben"));
             store.granted(anna).await;
             if first.is_shared() && first == second {
                 store.granted(ben).await;
@@ -55,7 +50,7 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
                 assert!(refusal.remaining > LONG / 2, "{refusal:?} must have the rest of a lease of {LONG:?}");
             }
             store.released(anna).await;
-            store.free(key).await;
+            store.free().await;
         }
     }
 }
@@ -65,27 +60,27 @@ async fn each_holder_has_its_own_lease(store: Tested) {
     let cases = modes(&store, 2).into_iter().flat_map(|mode| [(mode, true), (mode, false)]);
     let mut leases = Vec::new();
     for (key, (mode, short_comes_first)) in keys.into_iter().zip(cases) {
-        let (short, long) = (Lock { ttl: SHORT, ..shared(mode, key, "anna") }, shared(mode, key, "ben"));
+        let store = store.on(key);
+        let (short, long) = (Lock { ttl: SHORT, ..store.shared(mode, "anna") }, store.shared(mode, "ben"));
         for lock in if short_comes_first { [short, long] } else { [long, short] } {
             store.granted(lock).await;
         }
-        leases.push((short, long));
+        leases.push((store, short, long));
     }
     tokio::time::sleep(SHORT * 2).await;
-    for (short, long) in leases {
+    for (store, short, long) in leases {
         store.renewed(long).await;
         store.not_renewed(short).await;
         store.not_released(short).await;
-        store.refused(lock(long.key, "cara")).await;
+        store.refused(store.lock("cara")).await;
         store.released(long).await;
-        store.free(long.key).await;
+        store.free().await;
     }
 }
 
 async fn each_holder_renews_and_releases_for_itself(store: Tested) {
-    let key = "conformance:shares";
     for mode in modes(&store, 3) {
-        let (anna, ben) = (shared(mode, key, "anna"), shared(mode, key, "ben"));
+        let (anna, ben) = (store.shared(mode, "anna"), store.shared(mode, "ben"));
         store.not_renewed(anna).await;
         store.granted(anna).await;
         store.not_renewed(ben).await;
@@ -93,53 +88,51 @@ async fn each_holder_renews_and_releases_for_itself(store: Tested) {
         store.released(anna).await;
         store.not_released(anna).await;
         store.renewed(ben).await;
-        store.refused(lock(key, "cara")).await;
+        store.refused(store.lock("cara")).await;
         store.released(ben).await;
-        store.free(key).await;
+        store.free().await;
     }
 }
 
 /// An answer may be lost, so that the caller asks again.
 async fn a_holder_counts_once(store: Tested) {
-    let key = "conformance:count";
     for mode in modes(&store, 2) {
-        let (anna, ben) = (shared(mode, key, "anna"), shared(mode, key, "ben"));
+        let (anna, ben) = (store.shared(mode, "anna"), store.shared(mode, "ben"));
         for lock in [anna, anna, anna, ben] {
             store.granted(lock).await;
         }
         store.released(anna).await;
         store.released(ben).await;
-        store.free(key).await;
+        store.free().await;
     }
 }
 
 async fn each_of_many_holders_has_its_answer(store: Tested) {
-    let key = "conformance:crowd";
     for mode in modes(&store, 200) {
-        let locks: Vec<_> = (0..300).map(|_| shared(mode, key, "anna")).collect();
+        let locks: Vec<_> = (0..300).map(|_| store.shared(mode, "anna")).collect();
         for lock in locks.iter().step_by(3) {
             store.granted(*lock).await;
         }
         let held: Vec<_> = (0..300).map(|number| number % 3 == 0).collect();
         store.renew_all(&locks, &held).await;
         store.release_all(&locks, &held).await;
-        store.free(key).await;
+        store.free().await;
     }
 }
 
 async fn several_shared_locks_are_acquired_or_none(store: Tested) {
     let keys = ["conformance:shared:1", "conformance:shared:2", "conformance:shared:3"];
     for mode in modes(&store, 2) {
-        let first = shared(mode, keys[0], "anna");
+        let first = store.shared(mode, "anna");
         let anna = keys.map(|key| Lock { key, ..first });
         none_if_one_is_held(&store, &anna, "an exclusive lock").await;
-        let cara = shared(mode, keys[2], "cara");
+        let cara = store.on(keys[2]).shared(mode, "cara");
         store.granted(cara).await;
         store.granted_in_the_end(&anna).await;
         store.release_all(&anna, &[true; 3]).await;
         store.released(cara).await;
         for key in keys {
-            store.free(key).await;
+            store.on(key).free().await;
         }
     }
 }
@@ -172,17 +165,17 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
 
 /// Returns `false` if the machine was too slow to tell.
 async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
-    let key = &*format!("conformance:turn:{}", fastrand::u64(..)).leak();
-    let (anna, cara) = (shared(mode, key, "anna"), shared(mode, key, "cara"));
-    let writer = Lock { next_try: Some(NEXT_TRY), ..lock(key, "ben") };
+    let store = store.on(format!("conformance:turn:{}", fastrand::u64(..)).leak());
+    let (anna, cara) = (store.shared(mode, "anna"), store.shared(mode, "cara"));
+    let writer = Lock { next_try: Some(NEXT_TRY), ..store.lock("ben") };
     store.granted(anna).await;
     let begun = Instant::now();
     store.refused(writer).await;
-    let beside_a_holder = held_back(store, cara, begun).await;
+    let beside_a_holder = held_back(&store, cara, begun).await;
     store.renewed(anna).await;
     store.granted(anna).await;
     store.released(anna).await;
-    let while_free = held_back(store, cara, begun).await;
+    let while_free = held_back(&store, cara, begun).await;
     store.granted(writer).await;
     store.released(writer).await;
     store.granted_in_the_end(&[cara]).await;
@@ -192,23 +185,23 @@ async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
 
 async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
     for (mode, key) in modes(&store, 5).into_iter().zip(["conformance:gives-up:1", "conformance:gives-up:2"]) {
-        let readers = ["anna", "ben", "cara"].map(|owner| shared(mode, key, owner));
+        let store = store.on(key);
+        let readers = ["anna", "ben", "cara"].map(|owner| store.shared(mode, owner));
         store.granted(readers[0]).await;
-        store.refused(lock(key, "dan")).await;
+        store.refused(store.lock("dan")).await;
         store.granted(readers[1]).await;
         let begun = Instant::now();
-        store.refused(Lock { next_try: Some(NEXT_TRY), ..lock(key, "eva") }).await;
+        store.refused(Lock { next_try: Some(NEXT_TRY), ..store.lock("eva") }).await;
         held_back(&store, readers[2], begun).await;
         store.granted_in_the_end(&[readers[2]]).await;
         store.release_all(&readers, &[true; 3]).await;
-        store.free(key).await;
+        store.free().await;
     }
 }
 
 async fn a_writer_hears_of_the_last_reader(store: Tested) {
-    let key = "conformance:readers";
-    let (anna, ben) = (shared(LockMode::Read, key, "anna"), shared(LockMode::Read, key, "ben"));
-    let writer = lock(key, "cara");
+    let (anna, ben) = (store.shared(LockMode::Read, "anna"), store.shared(LockMode::Read, "ben"));
+    let writer = store.lock("cara");
     store.granted(anna).await;
     store.granted(Lock { ttl: SHORT, ..ben }).await;
     let refusal = store.refused(writer).await;
@@ -217,12 +210,11 @@ async fn a_writer_hears_of_the_last_reader(store: Tested) {
     let refusal = store.refused(writer).await;
     assert!(refusal.holder == "ben" && refusal.remaining <= SHORT, "{refusal:?} is about the last reader");
     store.released(ben).await;
-    store.free(key).await;
+    store.free().await;
 }
 
 async fn the_smallest_number_of_permits_counts(store: Tested) {
-    let key = "conformance:permits";
-    let permit = |permits, owner| shared(LockMode::Permits(permits), key, owner);
+    let permit = |permits, owner| store.shared(LockMode::Permits(permits), owner);
     let (two, three) = ([permit(5, "anna"), permit(5, "ben")], permit(3, "cara"));
     store.granted(two[0]).await;
     store.granted(two[1]).await;
@@ -240,5 +232,5 @@ async fn the_smallest_number_of_permits_counts(store: Tested) {
     store.granted_in_the_end(&[both[0]]).await;
     store.granted(both[1]).await;
     store.release_all(&both, &[true; 2]).await;
-    store.free(key).await;
+    store.free().await;
 }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, SHORT, Tested, joined, lock, rules};
+use super::{PATIENCE, Rule, SHORT, Tested, joined, rules};
 use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
 /// How often a waiting caller is polled at least.
@@ -77,7 +77,7 @@ impl Waiting {
     async fn comes_last(mut self) {
         self.granted().await;
         self.release().await;
-        self.store.free(self.lock.key).await;
+        self.store.free().await;
     }
 }
 
@@ -103,24 +103,22 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
 /// Acquires a lock, and lets ben and then cara wait for it.
 async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting) {
     store.granted(holder).await;
-    (Waiting::begin(store, lock(holder.key, "ben")).await, Waiting::begin(store, lock(holder.key, "cara")).await)
+    (Waiting::begin(store, store.lock("ben")).await, Waiting::begin(store, store.lock("cara")).await)
 }
 
 async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
-    let key = "conformance:queue";
-    let anna = lock(key, "anna");
+    let anna = store.lock("anna");
     let (mut ben, cara) = two_behind(&store, anna).await;
     store.released(anna).await;
     assert!(ben.granted().await.contended, "a caller hears that others wait");
     assert!(cara.still_waits(), "a lock has one holder");
-    store.refused(lock(key, "dan")).await;
+    store.refused(store.lock("dan")).await;
     ben.release().await;
     cara.comes_last().await;
 }
 
 async fn a_waiting_caller_can_give_up(store: Tested) {
-    let key = "conformance:queue:gives-up";
-    let anna = lock(key, "anna");
+    let anna = store.lock("anna");
     let (ben, cara) = two_behind(&store, anna).await;
     ben.give_up().await;
     store.released(anna).await;
@@ -128,8 +126,7 @@ async fn a_waiting_caller_can_give_up(store: Tested) {
 }
 
 async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
-    let key = "conformance:queue:expiry";
-    let (mut ben, cara) = two_behind(&store, Lock { ttl: SHORT, ..lock(key, "anna") }).await;
+    let (mut ben, cara) = two_behind(&store, Lock { ttl: SHORT, ..store.lock("anna") }).await;
     ben.granted().await;
     assert!(cara.still_waits(), "a lock has one holder");
     ben.release().await;
@@ -137,8 +134,7 @@ async fn a_lock_that_ends_goes_to_the_first_caller(store: Tested) {
 }
 
 async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
-    let key = "conformance:queue:silence";
-    let (anna, silent) = (lock(key, "anna"), Lock { waits: true, ..lock(key, "ben") });
+    let (anna, silent) = (store.lock("anna"), Lock { waits: true, ..store.lock("ben") });
     store.granted(anna).await;
     let refused = Notify::new();
     let news = |news: WaitEvent<'_>| {
@@ -148,23 +144,22 @@ async fn a_caller_that_is_not_polled_is_passed_over(store: Tested) {
     };
     let ben = store.wait(silent, &news).expect("the store has a queue");
     let Either::Left(((), ben)) = select(pin!(refused.notified()), ben).await else { panic!("a lock has one holder") };
-    let mut cara = Waiting::begin(&store, lock(key, "cara")).await;
+    let mut cara = Waiting::begin(&store, store.lock("cara")).await;
     store.released(anna).await;
     cara.granted().await;
     drop(ben);
     store.release(&[silent], &|_, _| ()).await;
     cara.release().await;
-    store.free(key).await;
+    store.free().await;
 }
 
 async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) {
-    let key = "conformance:queue:readers";
-    let reader = |owner| Lock { mode: LockMode::Read, ..lock(key, owner) };
-    let anna = lock(key, "anna");
+    let reader = |owner| store.shared(LockMode::Read, owner);
+    let anna = store.lock("anna");
     store.granted(anna).await;
     let mut ben = Waiting::begin(&store, reader("ben")).await;
     let mut cara = Waiting::begin(&store, reader("cara")).await;
-    let mut dan = Waiting::begin(&store, lock(key, "dan")).await;
+    let mut dan = Waiting::begin(&store, store.lock("dan")).await;
     let eva = Waiting::begin(&store, reader("eva")).await;
     store.released(anna).await;
     ben.granted().await;
@@ -180,8 +175,7 @@ async fn readers_get_the_lock_together_and_writers_in_their_turn(store: Tested) 
 }
 
 async fn each_permit_goes_to_the_next_caller(store: Tested) {
-    let key = "conformance:queue:permits";
-    let permit = |owner| Lock { mode: LockMode::Permits(2), ..lock(key, owner) };
+    let permit = |owner| store.shared(LockMode::Permits(2), owner);
     let ben = permit("ben");
     store.granted(Lock { ttl: SHORT, ..permit("anna") }).await;
     store.granted(ben).await;
@@ -194,5 +188,5 @@ async fn each_permit_goes_to_the_next_caller(store: Tested) {
     dan.granted().await;
     cara.release().await;
     dan.release().await;
-    store.free(key).await;
+    store.free().await;
 }
