@@ -85,25 +85,20 @@ impl Words {
             Expr::Path(path) => Some(&path.path),
             _ => None,
         };
-        let ident = path.and_then(|path| path.get_ident());
-        let found = self.known.iter().find(|(word, ..)| ident.is_some_and(|ident| ident == word));
+        let found = self.known.iter().find(|(word, ..)| path.is_some_and(|path| path.is_ident(word)));
         if let Some((_, word, _)) = found {
             return Ok(*word);
         }
         // `OnLost::Finish` is how the runtime spells it, and some will put it into quotes.
-        let last = path.and_then(|path| path.segments.last());
-        let last = last.map(|last| last.ident.to_string());
+        let last = path.and_then(|path| path.segments.last()).map(|last| last.ident.to_string());
         let text = Literal::of(value).and_then(|literal| literal.text());
         let written = last.or(text).unwrap_or_default().to_lowercase();
         let Self { option, listed, .. } = self;
-        let guess = self.meant(&written).map(|meant| format!("; did you mean `{option} = {meant}`?"));
-        let guess = guess.unwrap_or_default();
-        Err(format!("`{option}` is {listed}{guess}"))
-    }
-
-    fn meant(&self, written: &str) -> Option<&'static str> {
         let words = self.known.iter().map(|(word, ..)| *word);
-        self.called(written).or_else(|| suggest::nearest(written, words))
+        Err(match self.called(&written).or_else(|| suggest::nearest(&written, words)) {
+            Some(meant) => format!("`{option}` is {listed}; did you mean `{option} = {meant}`?"),
+            None => format!("`{option}` is {listed}"),
+        })
     }
 
     fn called(&self, name: &str) -> Option<&'static str> {
