@@ -6,10 +6,9 @@ use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream, Parser};
 use syn::{Error, Expr, Ident, Lit, Pat, Token, token};
 
-use crate::duration::millis;
+use crate::duration::{millis, seems_cron};
 use crate::mistakes::Mistakes;
 use crate::names::{LOCK, Names, example};
-use crate::options::seems_cron;
 
 #[derive(Default)]
 pub(crate) struct Args {

@@ -27,6 +27,11 @@ pub(crate) fn delays(text: &str) -> Result<(u64, u64), String> {
     }
 }
 
+/// Whether a text is a cron expression, and no duration.
+pub(crate) fn seems_cron(text: &str) -> bool {
+    text.contains(['*', '@'])
+}
+
 #[cfg(test)]
 mod tests {
     use super::{DAY, delays, millis};

@@ -3,7 +3,7 @@
 use syn::{Expr, Ident, Lit, LitInt};
 
 use crate::args::{Given, Slot};
-use crate::duration::{DAY, delays, millis};
+use crate::duration::{DAY, delays, millis, seems_cron};
 use crate::literal::Literal;
 use crate::mistakes::Mistakes;
 use crate::words::Word;
@@ -82,10 +82,6 @@ pub(crate) fn every(literal: &Literal<'_>) -> Result<Value, String> {
         return Err("`every` is out of range; it takes whole seconds, from 1s to 365 days".to_owned());
     }
     Ok(Value::Millis(millis))
-}
-
-pub(crate) fn seems_cron(text: &str) -> bool {
-    text.contains(['*', '@'])
 }
 
 pub(crate) fn start_within(literal: &Literal<'_>) -> Result<Value, String> {

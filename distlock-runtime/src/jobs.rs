@@ -44,6 +44,9 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// A smaller step of the clock only delays the next run.
 const MIN_CLOCK_STEP_SECS: u64 = 2;
 
+/// For how long a request for a record waits. When many jobs are due together, it queues behind theirs.
+const RECORD_WAIT: Duration = Duration::from_secs(30);
+
 /// The pause after an error that only a change in the store can end. Each try is logged.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
@@ -126,8 +129,8 @@ impl Job {
         let (locks, keys, options) = request.into_parts();
         let (options, max_hold) = options.of_job()?;
         let name = keys.first().cloned().unwrap_or_default();
-        let log = JobLog::new(&name, &locks);
-        let records = Records { locks, name, options };
+        let log = JobLog::new(&name, locks.engine.shown_keys);
+        let records = Records { locks, name, options: options.wait(RECORD_WAIT) };
         let job = Job { records, keys, max_hold, schedule, future_run: Mutex::default(), log };
         job.check()?;
         Ok(job)

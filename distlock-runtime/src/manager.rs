@@ -222,11 +222,7 @@ impl LockManager {
     ///
     /// [`LockError::Store`] if the database can't be reached, or if its user may not create tables.
     pub async fn migrate(&self) -> Result<(), LockError> {
-        self.engine.store.migrate().await.map_err(|source| LockError::Store {
-            operation: "create the tables".to_owned(),
-            attempts: 1,
-            source,
-        })
+        self.engine.store.migrate().await.map_err(|source| LockError::store("create the tables", source))
     }
 
     /// Returns the store that keeps the locks, for tests and for lock managers that share it.
@@ -269,7 +265,7 @@ impl LockManager {
     /// You can drop the future at any time.
     pub async fn sleep(&self, time: Duration) -> Result<(), LockError> {
         self.engine.watchdog.ensure_not_forked()?;
-        let closing = self.engine.until(Time::now().saturating_add(time), self.engine.closing()).await?;
+        let closing = self.engine.until(Time::after(time), self.engine.closing()).await?;
         closing.map_or(Ok(()), |()| Err(LockError::ShuttingDown))
     }
 

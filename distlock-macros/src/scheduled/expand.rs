@@ -1,6 +1,6 @@
 //! Writes the function that runs its body at each due time. Nothing can fail here.
 
-use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
+use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote_spanned};
 use syn::Path;
 
@@ -9,6 +9,7 @@ use crate::call::{self, operand, option_value, private};
 use crate::check::Spec;
 use crate::expand::{braces, declared, output, two_statements};
 use crate::function::Function;
+use crate::hygiene::map_group;
 use crate::mentions::Mentions;
 use crate::neighbours;
 use crate::params::{self, Param};
@@ -143,9 +144,7 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
             }
             TokenTree::Punct(end) if end.as_char() == ';' => is_moved = is_in_move,
             TokenTree::Group(group) => {
-                let span = group.span();
-                *group = Group::new(group.delimiter(), rename_moved_self(group.stream(), is_moved, is_renamed));
-                group.set_span(span);
+                *group = map_group(group, |tokens| rename_moved_self(tokens, is_moved, is_renamed));
             }
             _ => {}
         }

@@ -20,6 +20,7 @@ use crate::options::{Defaults, Options};
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site};
 use crate::store::{LONGEST_RESULT, Lock, Store, StoreError};
+use crate::sync::when;
 use crate::task::IoThread;
 use crate::{LockError, LostReason};
 
@@ -99,7 +100,7 @@ impl Engine {
     /// Connects the caller's runtime and the watchdog's.
     pub(crate) async fn connect(&self) -> Result<(), LockError> {
         let connected = self.store.connect().await;
-        connected.map_err(|source| LockError::Store { operation: "connect".to_owned(), attempts: 1, source })?;
+        connected.map_err(|source| LockError::store("connect", source))?;
         self.watchdog.connect().await
     }
 
@@ -137,10 +138,10 @@ impl Engine {
     pub(crate) async fn forget(&self, key: &Key) -> Result<bool, LockError> {
         self.ensure_open()?;
         let lock = Lock { timeout: self.defaults.command_timeout, ..Lock::new(key.as_str(), "", Duration::ZERO) };
-        self.store.forget(lock).await.map_err(|source| {
-            let operation = format!("forget the result of `{key}`");
-            LockError::Store { operation, attempts: 1, source }
-        })
+        self.store
+            .forget(lock)
+            .await
+            .map_err(|source| LockError::store(format!("forget the result of `{key}`"), source))
     }
 
     /// Counts a call, if the lock manager takes any.
@@ -222,29 +223,29 @@ impl Engine {
             })
             .await
         };
-        let time = until.saturating_since(Time::now());
+        let time = until.remaining();
         self.watchdog.timeout(time, first)?.await.ok().transpose()
     }
 
     /// The same, also while the lock manager shuts down.
     pub(crate) async fn until<F: Future>(&self, until: Time, event: F) -> Result<Option<F::Output>, LockError> {
-        Ok(self.watchdog.timeout(until.saturating_since(Time::now()), event)?.await.ok())
+        Ok(self.watchdog.timeout(until.remaining(), event)?.await.ok())
     }
 
     async fn closed(&self) -> LockError {
-        self.when(|| self.ensure_open().err()).await
+        when(&self.changed, || self.ensure_open().err()).await
     }
 
     /// Returns once a shutdown has begun, also to a holder.
     pub(crate) async fn closing(&self) {
-        self.when(|| self.is_closing().then_some(())).await;
+        when(&self.changed, || self.is_closing().then_some(())).await;
     }
 
     pub(crate) async fn shutdown(&self, deadline: Duration) {
         self.is_closing.store(true, Ordering::SeqCst);
         self.watchdog.begin_shutdown();
         self.changed.notify_waiters();
-        let until = Time::now().saturating_add(deadline);
+        let until = Time::after(deadline);
         self.wait_for(deadline, self.idle()).await;
 
         // In this order: a lock that comes too late for `lose_all` is refused.
@@ -258,7 +259,7 @@ impl Engine {
             }
         }
         // Until then, results may still be saved.
-        self.wait_for(until.saturating_since(Time::now()).max(GRACE), self.watchdog.settled()).await;
+        self.wait_for(until.remaining().max(GRACE), self.watchdog.settled()).await;
         self.watchdog.report_unsaved_results();
     }
 
@@ -273,19 +274,7 @@ impl Engine {
 
     /// Returns once no call is under way.
     async fn idle(&self) {
-        self.when(|| (self.calls.load(Ordering::SeqCst) == 0).then_some(())).await;
-    }
-
-    /// Repeats `check` after each notification of `changed`, until it returns a value.
-    async fn when<T>(&self, check: impl Fn() -> Option<T>) -> T {
-        loop {
-            let mut changed = pin!(self.changed.notified());
-            changed.as_mut().enable();
-            if let Some(value) = check() {
-                return value;
-            }
-            changed.await;
-        }
+        when(&self.changed, || (self.calls.load(Ordering::SeqCst) == 0).then_some(())).await;
     }
 }
 

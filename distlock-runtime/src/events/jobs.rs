@@ -2,8 +2,9 @@
 
 use tracing::{error, info, warn};
 
+use super::ShownKeys;
+use crate::LockError;
 use crate::text::OneLine;
-use crate::{LockError, LockManager};
 
 /// How an attempt has ended.
 pub(crate) enum Outcome {
@@ -18,8 +19,8 @@ pub(crate) struct JobLog {
 }
 
 impl JobLog {
-    pub(crate) fn new(key: &str, locks: &LockManager) -> JobLog {
-        let log = JobLog { key: OneLine(&locks.engine.shown_keys.in_event(key)).to_string() };
+    pub(crate) fn new(key: &str, shown: ShownKeys) -> JobLog {
+        let log = JobLog { key: OneLine(&shown.in_event(key)).to_string() };
         // An alert sees a counter rise only if it was there before.
         for result in ["succeeded", "failed", "skipped"] {
             log.count(result, 0);

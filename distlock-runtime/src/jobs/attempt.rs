@@ -56,7 +56,7 @@ impl Attempt<'_> {
         loop {
             let wait = until(self.next_due).unwrap_or(self.takeover_left().min(LONGEST_WAIT));
             let wait = wait.clamp(SHORTEST_WAIT, Options::MAX_WAIT);
-            let end_of_wait = Time::now().saturating_add(wait);
+            let end_of_wait = Time::after(wait);
             match self.ask(wait, work).await {
                 Ok(outcome) => return Ok(Some(outcome)),
                 Err(LockError::Busy { .. }) => self.saw_run(end_of_wait),
@@ -91,7 +91,7 @@ impl Attempt<'_> {
         let decided = OnceLock::new();
         let asked = Time::now();
         let decide = async {
-            if Time::now().saturating_since(asked) > SHORTEST_WAIT && !self.time_left().is_zero() {
+            if asked.age() > SHORTEST_WAIT && !self.time_left().is_zero() {
                 // This call has waited, so a holder may have crashed. Its other lock may take another ttl to expire.
                 self.saw_run(Time::now());
             }
@@ -175,7 +175,7 @@ impl Attempt<'_> {
     }
 
     fn takeover_left(&self) -> Duration {
-        Time::from_nanos(self.takeover.load(Ordering::Relaxed)).saturating_since(Time::now())
+        Time::from_nanos(self.takeover.load(Ordering::Relaxed)).remaining()
     }
 
     /// For how long this due time matters: until the next one, or for as long as its run may need a takeover.

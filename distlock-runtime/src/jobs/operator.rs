@@ -10,8 +10,8 @@ use crate::clock::from_unix_millis;
 use crate::options::Options;
 use crate::{LockError, LockManager};
 
-/// The time for each request of a list.
-const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for each request of a list, and for the wait while a status is being replaced.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Describes when a scheduled job last ran, and when it is due next. Its texts come from the store: escape them before you show them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl LockManager {
     ///
     /// You can drop the future at any time.
     pub async fn job_status(&self, key: impl Into<String>) -> Result<Option<JobStatus>, LockError> {
-        let records = Records { locks: self.clone(), name: key.into(), options: Options::new() };
+        let records = Records { locks: self.clone(), name: key.into(), options: Options::new().wait(TIMEOUT) };
         if !records.has_status().await? {
             return Ok(None);
         }
@@ -81,9 +81,8 @@ impl LockManager {
     ///
     /// You can drop the future at any time.
     pub async fn jobs(&self, prefix: &str) -> Result<Vec<JobStatus>, LockError> {
-        let listed = self.store().list_results(prefix, LISTED, LIST_TIMEOUT).try_concat().await;
-        let keys =
-            listed.map_err(|source| LockError::Store { operation: "list the jobs".to_owned(), attempts: 1, source })?;
+        let listed = self.store().list_results(prefix, LISTED, TIMEOUT).try_concat().await;
+        let keys = listed.map_err(|source| LockError::store("list the jobs", source))?;
         let mut jobs = Vec::new();
         for key in keys {
             jobs.extend(self.job_status(key.trim_end_matches(LISTED)).await?);

@@ -45,7 +45,7 @@ impl Job {
         let mut run = self.future_run.lock();
         if run.due != due {
             let period = Duration::from_secs(self.schedule.next(due).unwrap_or(due) - due);
-            *run = FutureRun { due, counts_until: Some(Time::now().saturating_add(period + MARGIN)) };
+            *run = FutureRun { due, counts_until: Some(Time::after(period + MARGIN)) };
         }
         run.counts_until.is_some_and(|until| Time::now() < until)
     }

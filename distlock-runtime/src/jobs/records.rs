@@ -4,7 +4,6 @@
 //! in between.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -12,13 +11,10 @@ use super::{NAME, now};
 use crate::options::Options;
 use crate::{LockError, LockManager, LockRequest, Release};
 
-const STATUS: &str = "@status";
+pub(super) const STATUS: &str = "@status";
 const COPY: &str = "@copy";
 pub(super) const STARTED: &str = "@started";
 pub(super) const LISTED: &str = "%distlock.job";
-
-/// Others hold a record only for a few requests.
-const WAIT: Duration = Duration::from_secs(5);
 
 /// The length of an [`era`]. It is well below the 365 days for which a record is kept.
 const ERA_SECS: u64 = 100 * 24 * 60 * 60;
@@ -62,16 +58,19 @@ impl Records {
             let saved = self.read(STATUS).await?;
             let has_status = saved.is_some();
             let old = if has_status { saved } else { self.read(COPY).await? };
+            let is_new = old.is_none();
             let new = change(old.unwrap_or_default());
             // Without a status, the copy may be all that a crash has left.
             if has_status {
                 self.replace(COPY, new.clone()).await?;
             }
             self.replace(STATUS, new.clone()).await?;
-            self.forget(COPY).await?;
+            if !is_new {
+                self.forget(COPY).await?;
+            }
             Ok(new)
         };
-        Box::pin(self.lock(STATUS).wait(WAIT).run(replace)).await
+        Box::pin(self.lock(STATUS).run(replace)).await
     }
 
     /// Returns `None` if there is no record, or none that can be read.
@@ -99,7 +98,7 @@ impl Records {
 
     /// Returns the saved record. If there is none, this returns `otherwise`, and saves an `Ok`.
     async fn call<E: From<LockError>>(&self, suffix: &str, otherwise: Result<Value, E>) -> Result<Value, E> {
-        let request = self.lock(suffix).wait(WAIT).reentrant(true).release(Release::Confirmed);
+        let request = self.lock(suffix).reentrant(true).release(Release::Confirmed);
         Box::pin(request.idempotent(Options::MAX_KEEP).name(NAME).run(async { otherwise })).await
     }
 }

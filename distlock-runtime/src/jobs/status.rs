@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::records::{era, number, text};
+use super::records::{STATUS, era, number, text};
 use super::schedule::SKEW;
 use super::{Job, Schedule, now};
 use crate::LockError;
@@ -48,7 +48,7 @@ impl Job {
     }
 
     async fn register_once(&self, start: u64) -> Result<Value, LockError> {
-        let status = self.records.status().await?.unwrap_or_default();
+        let status = self.records.read(STATUS).await?.unwrap_or_default();
         if text(&status, "/schedule") == Some(self.schedule.to_string()) && number(&status, "/era") == Some(era()) {
             return Ok(status);
         }

@@ -155,8 +155,11 @@ async fn body_runs_again_after_settle(cx: &Context) {
 /// Each caller is a new process, which has never seen the mark.
 async fn store_tells_the_age_of_a_mark(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
+    // Kubernetes has no clock that could tell it, so there one process has to see the mark for that long.
+    let is_told = cx.fixture.address("").is_none_or(|(url, _)| !url.starts_with("kubernetes"));
     until("the end of `settle`", async || {
-        let outcome = recover(cx.manager().await.lock("k"), Duration::from_secs(1), None, returns(2)).await;
+        let locks = if is_told { cx.manager().await } else { cx.other.clone() };
+        let outcome = recover(locks.lock("k"), Duration::from_secs(1), None, returns(2)).await;
         if outcome.is_err() {
             // Each try connects anew.
             sleep(Duration::from_secs(1)).await;

@@ -134,7 +134,7 @@ async fn shutdown_waits_for_the_body(cx: &Context) {
         };
         assert_eq!(locked(&locks, &mut body).unwrap(), 7);
         shutdown.unwrap().join().unwrap();
-        assert!(matches!(locked(&locks, &mut |_| Ok(1)), Err(LockError::InvalidOption { option: "blocking", .. })));
+        assert!(matches!(locked(&locks, &mut |_| Ok(1)), Err(LockError::ShuttingDown)));
     })
     .await;
 }

@@ -101,6 +101,10 @@ async fn blocked_runtime_keeps_no_key(cx: &Context) {
 /// All results together take longer than a ttl, on their way there and back.
 async fn long_results_over_a_slow_link(cx: &Context) {
     const CALLS: usize = 40;
+    // Kubernetes has no long results.
+    if cx.locks.store().longest_result() <= 8 << 10 {
+        return;
+    }
     let proxies = cx.servers().proxies();
     for (way, letter) in [(Way::Requests, "a"), (Way::Replies, "b")] {
         // A cluster spreads the keys over its nodes, and other stores use one server at a time.

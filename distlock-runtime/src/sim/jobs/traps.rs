@@ -200,12 +200,13 @@ fn a_replica_that_has_failed_lets_another_try() {
 
 #[test]
 fn max_hold_frees_the_locks_of_a_blocked_run() {
-    script(async |world| {
-        let blocked = world.join(0, hourly(), MINUTE).await;
-        until(HOUR + 10 * SECOND).await;
-        blocked.process.block(100 * HOUR);
-        world.join(1, hourly(), SECOND).await;
+    run(0, async || {
+        let (world, schedule) = (World::new(), || Schedule::every(10 * MINUTE));
+        let blocked = world.join(0, schedule(), MINUTE).await;
+        until(10 * MINUTE + 10 * SECOND).await;
+        blocked.process.block(HOUR);
+        world.join(1, schedule(), SECOND).await;
         // The due time's lock ends twice `max_hold` after the next due time.
-        assert_eq!(world.dues_at(185).await, [60, 60, 120, 180]);
+        assert_eq!(world.dues_at(45).await, [10, 10, 40]);
     });
 }

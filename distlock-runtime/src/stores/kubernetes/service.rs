@@ -15,7 +15,7 @@ use super::api::{Api, Call, Found};
 use super::lease;
 use super::rights::Rights;
 use crate::clock::Time;
-use crate::store::{Finding, Lock, LockMode, SavedResult, StoreError, Unsupported};
+use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
@@ -97,8 +97,8 @@ impl Service for Kubernetes {
     const HAS_QUEUE: bool = false;
     const MAX_IN_FLIGHT: usize = 32;
     const HAS_COUNTER: bool = true;
-    /// All annotations of a Lease may have 256 KiB together.
-    const LONGEST_RESULT: usize = 64 << 10;
+    /// Each request for a Lease carries its result, so a long one would delay the renewals of other locks.
+    const LONGEST_RESULT: usize = SHORT_RESULT;
 
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let option = match lock.mode {
