@@ -47,6 +47,9 @@ pub struct SavedResponse {
     headers: Vec<(String, String)>,
     /// In base64. `None` if only the handler is known to have answered.
     body: Option<String>,
+    /// The key under which the whole response is saved once its stream has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) stream: Option<String>,
 }
 
 impl SavedResponse {
@@ -66,16 +69,19 @@ impl SavedResponse {
         B: Body<Error: Into<BoxError>> + From<Bytes>,
     {
         let head = SavedResponse::head_of(response);
-        if length(response).is_none_or(|length| length > limit as u64) {
+        let Some(length) = length(response).filter(|length| *length <= limit as u64) else {
             return (head.without_body(limit), None);
-        }
+        };
         let body = std::mem::replace(response.body_mut(), Bytes::new().into());
-        let Ok(collected) = Limited::new(body, limit).collect().await else {
+        let read = Limited::new(body, limit).collect().await.ok().map(|collected| {
+            let trailers = collected.trailers().cloned();
+            (if length == 0 && has_no_body(response) { Bytes::new() } else { collected.to_bytes() }, trailers)
+        });
+        // A stream that is shorter than its `Content-Length` was cut off.
+        let Some((body, trailers)) = read.filter(|(body, _)| body.len() as u64 == length) else {
             *response = Problem::ResponseNotSaved.response();
             return (head.without_body(limit), None);
         };
-        let trailers = collected.trailers().cloned();
-        let body = collected.to_bytes();
         *response.body_mut() = body.clone().into();
         (head.with_body(&body), trailers)
     }
@@ -86,11 +92,16 @@ impl SavedResponse {
             status: response.status().as_u16(),
             headers: headers(response.headers()),
             body: None,
+            stream: None,
         }
     }
 
     pub(super) fn with_body(self, body: &[u8]) -> SavedResponse {
         SavedResponse { body: Some(STANDARD.encode(body)), ..self }
+    }
+
+    pub(super) fn continued_in(self, key: String) -> SavedResponse {
+        SavedResponse { headers: Vec::new(), stream: Some(key), ..self }
     }
 
     pub(super) fn without_body(self, limit: usize) -> SavedResponse {
@@ -117,8 +128,11 @@ impl SavedResponse {
 /// The length of a response's body, if the body, the header or the status tells it.
 pub(super) fn length<B: Body>(response: &Response<B>) -> Option<u64> {
     let declared = || response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
-    let is_empty = matches!(response.status().as_u16(), 204 | 205 | 304);
-    response.body().size_hint().exact().or_else(declared).or(is_empty.then_some(0))
+    response.body().size_hint().exact().or(has_no_body(response).then_some(0)).or_else(declared)
+}
+
+fn has_no_body<B>(response: &Response<B>) -> bool {
+    matches!(response.status().as_u16(), 204 | 304)
 }
 
 fn headers(headers: &HeaderMap) -> Vec<(String, String)> {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tower_service::Service;
 
 use super::problem::Problem;
-use super::relay::Relay;
+use super::relay;
 use super::request::{self, BoxError, IDEMPOTENCY_KEY};
 use super::saved::SavedResponse;
 use crate::{IdempotentRequest, Lease, LockError, LockManager, LockRequest, OnDrop, OnLost};
@@ -110,9 +110,9 @@ where
     let fingerprint = request::fingerprint(&head, (config.fingerprint)(&head, &body));
     let call = config.call(request::lock_key(&config.name, &scope, &key)).fingerprint(&fingerprint);
     let at_most_once = config.at_most_once;
-    let relay = Relay::default();
-    let recorder = relay.clone();
+    let of_handler = config.clone();
     let handle = async move {
+        let config = of_handler;
         if let Some(lease) = Lease::current() {
             head.extensions.insert(lease);
         }
@@ -120,27 +120,40 @@ where
         let (head, body) = returned.map_err(|error| NotSaved::Returned(Err(error)))?.into_parts();
         let is_saved = (config.save_if)(&head);
         let is_definite = at_most_once && !is_saved && (config.definite)(&head);
-        let response = Response::from_parts(head, body);
+        let mut response = Response::from_parts(head, body);
         if !is_saved {
             return Err(if is_definite { NotSaved::Definite(response) } else { NotSaved::Returned(Ok(response)) });
         }
-        let (saved, first) = recorder.record(response, config.max_response).await;
-        Ok(Done { saved, first })
+        let saved = relay::record(&mut response, config.max_response, |key| config.call(key)).await;
+        Ok(Done { saved, first: Some(response) })
     };
-    let call = async move {
-        let Done { saved, first } = if at_most_once {
-            let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
-            call.on_drop(OnDrop::Finish).run(handle).await?
-        } else {
-            call.on_drop(OnDrop::Finish).run(handle).await?
-        };
-        Ok::<_, NotSaved<R, S::Error>>(first.or_else(|| saved.replay()))
+    let Done { mut saved, first } = if at_most_once {
+        let call = call.at_most_once().definite(|error| matches!(error, NotSaved::Definite(_)));
+        call.on_drop(OnDrop::Finish).run(handle).await?
+    } else {
+        call.on_drop(OnDrop::Finish).run(handle).await?
     };
-    Ok(relay.respond(call).await?.ok_or(Problem::ResponseNotSaved)?)
+    if first.is_none()
+        && let Some(key) = saved.stream.take()
+    {
+        // The function runs only if the stream has ended without a record.
+        let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
+        saved = config.call(key).run(not_saved).await?;
+    }
+    Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
 }
 
 impl Config {
     pub(super) fn check(&self) -> Result<(), LockError> {
+        if self.methods.is_empty() {
+            tracing::warn!(target: "distlock", "`IdempotencyLayer` has no methods, so it protects no request");
+        }
+        // Base64 adds a third.
+        let fits = self.locks.store().longest_result() / 4 * 3;
+        if self.max_response > fits {
+            let text = "`max_response` is above what the store can save, so a retry of a larger response gets 500";
+            tracing::warn!(target: "distlock", max_response = self.max_response, fits, "{text}");
+        }
         self.call(request::lock_key(&self.name, "", b"")).check()
     }
 

@@ -70,7 +70,7 @@ async fn curl_gets_the_response_that_a_proxy_has_dropped() {
     let process = Process::start("http: serve", &store.url).await;
     let proxy = Proxy::start_before(process.address.clone(), free_port()).await;
     proxy.arm("POST", 0, Trip::LoseReply(Duration::ZERO));
-    let output = curl(format!("http://{}/pay", proxy.address())).await.unwrap();
+    let output = curl(&format!("http://{}/pay", proxy.address())).await.unwrap();
     assert!(output.starts_with("HTTP/1.1 201") && output.contains("idempotent-replayed: true"), "{output}");
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
@@ -81,18 +81,18 @@ async fn curl_goes_on_after_a_409() {
     let store = Fixture::redis().await;
     let process = Process::start("http: serve", &store.url).await;
     let url = format!("http://{}/pay?millis=2000", process.address);
-    let (one, other) = tokio::join!(curl(url.clone()), curl(url));
+    let (one, other) = tokio::join!(curl(&url), curl(&url));
     let outputs = [one.unwrap(), other.unwrap()];
     assert!(outputs.iter().all(|output| output.contains("HTTP/1.1 201")), "{outputs:?}");
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
 /// Runs curl with the options of the payments guide.
-fn curl(url: String) -> tokio::task::JoinHandle<String> {
+fn curl(url: &str) -> tokio::task::JoinHandle<String> {
     let guide = include_str!("../../../docs/guides/payments.md");
     let options = guide.lines().find_map(|line| line.strip_prefix("curl ")?.split_once(" localhost")).unwrap().0;
     let mut curl = std::process::Command::new("curl");
     curl.args(["--disable", "--noproxy", "*", "--silent"]).args(options.split(' '));
-    curl.args(["--header", "Idempotency-Key: 8e03978e", "--header", "Customer: 1", "--data", "by-curl", &url]);
+    curl.args(["--header", "Idempotency-Key: 8e03978e", "--header", "Customer: 1", "--data", "by-curl", url]);
     tokio::task::spawn_blocking(move || String::from_utf8_lossy(&curl.output().unwrap().stdout).into_owned())
 }

@@ -10,7 +10,6 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response};
 use distlock::LockManager;
 use distlock::http::IdempotencyLayer;
 use futures_util::stream;
-use harness::eventually::eventually;
 use http_body_util::BodyExt;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tower::{Layer, ServiceExt, service_fn};
@@ -76,6 +75,13 @@ async fn a_stream_within_the_limit_is_replayed() {
 }
 
 #[tokio::test]
+async fn a_stream_that_is_cut_off_is_not_replayed() {
+    let (layer, cut) = (layer(), Response::builder().header("content-length", 7).body(streamed(&["rec"])));
+    assert_eq!(first(&layer, cut.unwrap()).await.status(), 500);
+    assert!(retry(&layer).await.1.contains("response-not-saved"));
+}
+
+#[tokio::test]
 async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
     let (layer, (chunks, body)) = (layer(), channel());
     let mut body = first(&layer, Response::new(body)).await.into_body();
@@ -104,11 +110,20 @@ async fn a_stream_that_is_not_saved_is_not_called_processed() {
 }
 
 #[tokio::test]
-async fn a_stream_whose_lock_ends_fails() {
+async fn a_stream_that_outlasts_max_hold_goes_on_and_is_not_repeated() {
     let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
     let response = first(&layer, Response::new(body)).await;
-    assert!(to_bytes(response.into_body(), LIMIT).await.is_err());
-    eventually("the body's end", async || chunks.is_closed()).await;
+    assert!(retry(&layer).await.1.contains("response-not-saved"));
+    chunks.send("receipt").unwrap();
+    drop(chunks);
+    assert_eq!(read(response).await.1, "receipt");
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_delays_no_retry() {
+    let layer = layer();
+    let _unread = first(&layer, Response::new(streamed(&["rec", "eipt"]))).await;
+    assert_eq!(retry(&layer).await, (200, "receipt".to_owned()));
 }
 
 #[tokio::test]
