@@ -47,7 +47,7 @@ use crate::{detach, neighbours, types};
 pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> TokenStream {
     let used = used(&function, spec, lower);
     let on_drop = detach::requested(spec, lower);
-    let (params, warning) = neighbours::params(&mut function, &spec.krate, on_drop.is_some());
+    let (params, warning) = neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec, lower));
     let seen = params::seen(&params, &function.hidden);
     let output = output(&function);
     let mut leases = Vec::new();

@@ -77,8 +77,8 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match check(args.clone(), lower, &function) {
         Ok((spec, lower)) => {
             let krate = &spec.krate;
-            let may_detach = detach::requested(&spec, &lower).is_some();
-            let reordered = neighbours::reordered(item, &quote!(#krate::distributed_lock(#args)), may_detach);
+            let needs_whole = neighbours::rule_of_lock(&spec, &lower);
+            let reordered = neighbours::reordered(item, quote!(#krate::distributed_lock), args, needs_whole);
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &lower))
         }
         Err(error) => failed(error, kept),

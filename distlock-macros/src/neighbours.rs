@@ -4,14 +4,24 @@
 //! `#[instrument]` would then log what the pattern has left out. So under a foreign attribute the patterns stay, and only their bindings move.
 //! Where that isn't enough, `#[instrument]` is expanded before us, and any other attribute gets a warning.
 
-use proc_macro2::{Span, TokenStream, TokenTree};
-use quote::{quote, quote_spanned};
+use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
+use quote::{TokenStreamExt, quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{Attribute, FnArg, Path};
+use syn::{Attribute, FnArg, Pat, Path};
 
 use crate::call::private;
+use crate::check::Spec;
+use crate::detach;
 use crate::function::{Function, is_called};
 use crate::params::{self, Param};
+
+/// Says whether the whole argument of a pattern has to move into the body, and not only its bindings.
+type NeedsWhole = fn(&Pat) -> bool;
+
+/// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a guard, or a temporary file.
+pub(crate) fn rule_of_lock(spec: &Spec, lower: &[Spec]) -> NeedsWhole {
+    if detach::requested(spec, lower).is_some() { params::leaves_a_rest } else { |_| false }
+}
 
 // Input:
 //     #[distributed_lock(ARGS)] #[instrument(parent = span)] async fn pay(span: &Span) { .. }
@@ -19,15 +29,21 @@ use crate::params::{self, Param};
 // Output:
 //     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)] async fn pay(span: &Span) { .. }
 //
-/// Moves `#[instrument]` above `ours`, if it can't work on our output. `may_detach` says whether the body may outlive its caller.
-pub(crate) fn reordered(item: TokenStream, ours: &TokenStream, may_detach: bool) -> Option<TokenStream> {
+/// Moves `#[instrument]` above our attribute, which has the path `ours`, if it can't work on our output.
+pub(crate) fn reordered(
+    item: TokenStream,
+    mut ours: TokenStream,
+    args: TokenStream,
+    needs_whole: NeedsWhole,
+) -> Option<TokenStream> {
     let mut function: Function = syn::parse2(item).ok()?;
     let index = function.attrs.iter().position(|attr| is_called(attr, "instrument"))?;
     let instrument = function.attrs.remove(index);
     // It finds the future of a function only in a last `async` block, which our output doesn't have.
     let is_needed = function.shape.returns_future()
         || moves_an_argument(&instrument)
-        || pattern_that_cannot_stay(&function, may_detach).is_some();
+        || pattern_that_cannot_stay(&function, needs_whole).is_some();
+    ours.append(Group::new(Delimiter::Parenthesis, args));
     is_needed.then(|| quote!(#instrument #[#ours] #function))
 }
 
@@ -36,19 +52,16 @@ fn moves_an_argument(instrument: &Attribute) -> bool {
     arguments.into_iter().any(|token| matches!(token, TokenTree::Ident(it) if it == "parent" || it == "follows_from"))
 }
 
-/// Finds a pattern whose whole argument has to move into a body that outlives its caller: `_`, or one with `ref`.
-fn pattern_that_cannot_stay(function: &Function, may_detach: bool) -> Option<Span> {
+fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Option<Span> {
     function.sig.inputs.iter().find_map(|input| match input {
-        FnArg::Typed(typed) if may_detach && function.sig.asyncness.is_some() && params::needs_whole(&typed.pat) => {
-            Some(typed.pat.span())
-        }
+        FnArg::Typed(typed) if function.sig.asyncness.is_some() && needs_whole(&typed.pat) => Some(typed.pat.span()),
         _ => None,
     })
 }
 
 /// Returns the parameters that move into the body, and the code of a warning if a foreign attribute sees names of ours in their place.
-pub(crate) fn params(function: &mut Function, krate: &Path, may_detach: bool) -> (Vec<Param>, TokenStream) {
-    let place = pattern_that_cannot_stay(function, may_detach);
+pub(crate) fn params(function: &mut Function, krate: &Path, needs_whole: NeedsWhole) -> (Vec<Param>, TokenStream) {
+    let place = pattern_that_cannot_stay(function, needs_whole);
     match (function.has_foreign_attribute(), place) {
         (false, _) => (params::name_all(&mut function.sig), TokenStream::new()),
         (true, None) => (params::bind_all(&mut function.sig), TokenStream::new()),

@@ -1,9 +1,9 @@
 //! The parameters, and how they get into the locked body.
 
 use proc_macro2::{Ident, Span, TokenStream};
-use quote::{format_ident, quote, quote_spanned};
+use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, Type};
+use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, Type, parse_quote};
 
 use crate::mentions::Mentions;
 
@@ -38,7 +38,7 @@ pub(crate) fn name_all(sig: &mut Signature) -> Vec<Param> {
 //     (Path(id): Path<u64>, Json(Payment { mut cents, .. }): Json<Payment>, _: Audit)
 //
 // Output, with the parameters `id` and `mut cents`:
-//     (Path(id): Path<u64>, Json(Payment { cents, .. }): Json<Payment>, _: Audit)
+//     (Path(id): Path<u64>, #[allow(unused_mut)] Json(Payment { mut cents, .. }): Json<Payment>, ..)
 //
 /// Leaves the patterns in the signature, and returns each of their bindings as a parameter.
 pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
@@ -48,7 +48,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
         let mut names = certain_bindings(typed);
         let attrs = attributes_of_let(&mut typed.attrs);
         walk(&mut typed.pat, &mut |binding| {
-            let mutability = if binding.by_ref.is_some() { None } else { binding.mutability.take() };
+            let mutability = binding.mutability.filter(|_| binding.by_ref.is_none());
             // An alternative binds its names once more.
             if let Some(index) = names.iter().position(|name| *name == binding.ident) {
                 let ident = names.remove(index);
@@ -56,15 +56,19 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
                 params.push(Param { attrs: attrs.clone(), ident, pat });
             }
         });
+        // A `mut` has to stay, because it may decide whether a binding is a reference. But only the body's copy is changed.
+        if mutable(&params).next().is_some() {
+            typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
+        }
     }
     params
 }
 
-/// Whether the pattern is `_`, or borrows from its argument.
-pub(crate) fn needs_whole(pat: &Pat) -> bool {
-    let mut found = matches!(pat, Pat::Wild(_));
-    walk(&mut pat.clone(), &mut |binding| found |= binding.by_ref.is_some());
-    found
+/// Whether a part of the argument moves into no binding: the pattern has `_`, `..` or `ref`.
+pub(crate) fn leaves_a_rest(pat: &Pat) -> bool {
+    let text = pat.to_token_stream().to_string();
+    text.contains("..")
+        || text.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == "_" || word == "ref")
 }
 
 fn name(position: usize, typed: &mut PatType) -> Param {
@@ -170,7 +174,7 @@ pub(crate) fn mutable(params: &[Param]) -> impl Iterator<Item = &Ident> {
 }
 
 /// Whether the pattern has a `ref mut`.
-fn borrows_mutably(pat: &Pat) -> bool {
+pub(crate) fn borrows_mutably(pat: &Pat) -> bool {
     let mut found = false;
     walk(&mut pat.clone(), &mut |binding| found |= binding.by_ref.is_some() && binding.mutability.is_some());
     found

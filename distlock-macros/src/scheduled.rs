@@ -12,8 +12,8 @@ use crate::check::{self, Spec};
 use crate::function::{Function, is_called};
 use crate::mistakes::Mistakes;
 use crate::names::JOB;
-use crate::neighbours;
 use crate::options::{self, Value, option};
+use crate::{neighbours, params};
 
 /// What the attribute says of the schedule, checked.
 struct Schedule {
@@ -33,7 +33,7 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match checked(args.clone(), item.clone()) {
         Ok((function, spec, schedule)) => {
             let krate = &spec.krate;
-            let reordered = neighbours::reordered(item, &quote!(#krate::scheduled(#args)), false);
+            let reordered = neighbours::reordered(item, quote!(#krate::scheduled), args, params::borrows_mutably);
             reordered.unwrap_or_else(|| expand::expand(function, &spec, &schedule))
         }
         Err(error) => error.into_compile_error().into_iter().chain(item).collect(),

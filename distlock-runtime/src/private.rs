@@ -55,8 +55,8 @@ pub const fn result_survives_rollback() {}
 
 /// The attribute names this to get a warning.
 #[deprecated(
-    note = "with `on_drop = finish`, the attribute below `#[distributed_lock]` sees a generated name in place of this pattern, and so may \
-            log the whole argument; move that attribute above `#[distributed_lock]`, or give the parameter a plain name"
+    note = "this whole argument has to move into the locked body, so the attribute below ours sees a generated name in place of its pattern, and \
+            may log all of it; move that attribute above ours, or give the parameter a plain name"
 )]
 pub const fn pattern_is_hidden() {}
 

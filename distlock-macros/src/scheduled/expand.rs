@@ -39,7 +39,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let (mixed, krate) = (Span::mixed_site(), &spec.krate);
     let mut used = spec.all_mentions();
     used.add(function.used_by_others());
-    let (params, _) = neighbours::params(&mut function, krate, false);
+    let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
     let call = call::bind(&function, &params, spec, false);
     let (make_schedule, due) = (make_schedule(schedule, krate), schedule.due.as_slice());
     let mut of_schedule = Mentions::default();
@@ -76,7 +76,10 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let (place, private) = (output(&function), private(krate, output(&function)));
     let functions = quote_spanned!(place=> #private::job_functions());
     let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await);
-    let body = braces(&function, quote_spanned!(mixed=> #call let __distlock_schedule = #make_schedule; #before #run));
+    let body = braces(
+        &function,
+        quote_spanned!(mixed=> #warning #call let __distlock_schedule = #make_schedule; #before #run),
+    );
     let Function { attrs, vis, sig, .. } = &function;
     quote_spanned!(mixed=> #(#attrs)* #vis #sig #body)
 }
@@ -137,6 +140,8 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
         let is_path = matches!(rest.peek(), Some(TokenTree::Punct(next)) if next.as_char() == ':');
         match token {
             TokenTree::Ident(word) if word == "fn" => break,
+            // The `self` of `use std::io::{self, Write};` is a module.
+            TokenTree::Ident(word) if word == "use" => is_moved = false,
             TokenTree::Ident(word) if word == "move" => is_moved = true,
             TokenTree::Ident(word) if word == "self" && is_moved && !is_path => {
                 *word = Ident::new("__distlock_self", Span::mixed_site().located_at(word.span()));
