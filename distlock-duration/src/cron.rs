@@ -70,6 +70,7 @@ fn five_fields(fields: [&str; 5]) -> Result<(Cron, Option<String>), String> {
     } else if weekday.split(',').any(|entry| entry.contains('/') && !entry.contains(['*', '-'])) {
         Some("a step from one weekday counts up to Sunday, as 7; write a list such as `MON,WED,FRI`".to_owned())
     } else {
+        // A long step in the day or weekday is meant if it makes a date match both.
         let asks_for_both =
             |name| needs_both && steps.iter().all(|(step, _)| *step != Some(1)) && ["day", "weekday"].contains(name);
         let long = fields
@@ -132,6 +133,7 @@ fn advice_for_other_words(words: &[&str]) -> &'static str {
         [first, ..] if first.starts_with('@') || !words.iter().skip(5).all(is_field) => {
             "; leave out the command or the comment"
         }
+        [_, _, _, _, _, year] if year.len() == 4 && year.starts_with("20") => "; leave out the year",
         [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => "; leave out the year, and write weekdays by name",
         [_, _, _, _, _, _] => "; leave out the seconds, and write weekdays by name",
         [_, _, _, _, _, _, _] => "; leave out the seconds and the year, and write weekdays by name",

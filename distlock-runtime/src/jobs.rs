@@ -1,4 +1,4 @@
-//! Scheduled jobs, on top of the public API of [`LockManager`].
+//! Scheduled jobs, on top of the public API of [`LockManager`](crate::LockManager). Only the options of their request, and their log, are private.
 //!
 //! Each replica sleeps until the next due time, and then asks for an attempt. A job has these keys:
 //!

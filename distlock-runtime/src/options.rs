@@ -239,17 +239,16 @@ impl Options {
             (self.mode == Some(Mode::Read), "mode", "the runs of a job never overlap; leave it out"),
             (self.permits.is_some(), "permits", "the runs of a job never overlap; leave it out"),
             (self.no_watchdog, "watchdog", "a run that outlasts its `ttl` would be repeated; limit it with `max_hold`"),
+            (self.max_hold == Some(Duration::ZERO), "max_hold", "it is zero; leave it out for no limit"),
             (self.min_hold.is_some(), "min_hold", "each due time runs once without it; leave it out"),
         ];
-        match given.into_iter().find(|(is_given, ..)| *is_given) {
-            Some((_, option, reason)) => Err(invalid(option, reason)),
-            None => {
-                // A job may have a `max_hold` below its ttl, and a lock may not.
-                let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
-                let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
-                Ok((Options { ttl, max_hold: None, ..self }, max_hold))
-            }
+        if let Some((_, option, reason)) = given.into_iter().find(|(is_given, ..)| *is_given) {
+            return Err(invalid(option, reason));
         }
+        // A job may have a `max_hold` below its ttl, and a lock may not.
+        let max_hold = self.max_hold.map(|max_hold| max_hold.max(Options::MIN_TTL));
+        let ttl = self.ttl.map(|ttl| ttl.min(max_hold.unwrap_or(ttl)));
+        Ok((Options { ttl, max_hold: None, ..self }, max_hold))
     }
 
     fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
@@ -300,21 +299,22 @@ impl Options {
     }
 
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Terms, LockError> {
+        if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < Options::MIN_TTL) {
+            return Err(invalid("max_hold", format!("{max_hold:?}; it must be at least 100 ms")));
+        }
         // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives way.
         let shortest = self.min_hold.unwrap_or_default().saturating_mul(2).min(Options::MAX_TTL);
         let ttl = self.ttl.unwrap_or(defaults.ttl.max(shortest).min(self.max_hold.unwrap_or(Duration::MAX)));
         check_ttl(ttl)?;
         self.check_min_hold(ttl)?;
         if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < ttl) {
-            let reason = format!("{max_hold:?}; it must not be below the ttl, which is {ttl:?}");
-            return Err(LockError::InvalidOption { option: "max_hold", reason });
+            return Err(invalid("max_hold", format!("{max_hold:?}; it must not be below the ttl, which is {ttl:?}")));
         }
         self.wait.map_or(Ok(()), check_wait)?;
         // A call with a `retry` of its own has said how long it tries.
         let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none())).filter(|wait| !wait.is_zero());
         if let Some(keep) = self.idempotent.filter(|keep| !(Options::MIN_KEEP..=Options::MAX_KEEP).contains(keep)) {
-            let reason = format!("{keep:?}; a result is kept for 1 s to 365 days");
-            return Err(LockError::InvalidOption { option: "idempotent", reason });
+            return Err(invalid("idempotent", format!("{keep:?}; a result is kept for 1 s to 365 days")));
         }
         if let Some(settle) = self.settle.filter(|settle| *settle > Options::MAX_WAIT) {
             return Err(invalid("settle", format!("{settle:?}; it must be at most 24 h")));
@@ -346,7 +346,7 @@ fn check_ttl(ttl: Duration) -> Result<(), LockError> {
     if (Options::MIN_TTL..=Options::MAX_TTL).contains(&ttl) {
         return Ok(());
     }
-    Err(LockError::InvalidOption { option: "ttl", reason: format!("{ttl:?}; it must be from 100 ms to 24 h") })
+    Err(invalid("ttl", format!("{ttl:?}; it must be from 100 ms to 24 h")))
 }
 
 fn check_wait(wait: Duration) -> Result<(), LockError> {
@@ -360,7 +360,7 @@ pub(crate) fn check_timeout(option: &'static str, timeout: Duration) -> Result<(
     if (Duration::from_millis(1)..=Duration::from_secs(60 * 60)).contains(&timeout) {
         return Ok(());
     }
-    Err(LockError::InvalidOption { option, reason: format!("{timeout:?}; it must be from 1 ms to 1 h") })
+    Err(invalid(option, format!("{timeout:?}; it must be from 1 ms to 1 h")))
 }
 
 #[cfg(test)]

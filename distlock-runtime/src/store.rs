@@ -96,6 +96,7 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::lock::WILL_QUEUE;
 pub use self::lock::{Lock, LockMode, Save};
+#[allow(unused_imports, reason = "only some stores treat marks in their own way")]
 pub(crate) use self::marks::{MARK_SUFFIX, is_listed, is_mark};
 pub(crate) use self::owned::OwnedLock;
 pub use self::simple::{each, one_by_one};

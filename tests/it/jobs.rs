@@ -127,7 +127,10 @@ impl Shop {
     #[scheduled(key = "shapes:<name>", every = period, manager = self.locks)]
     async fn shapes(self: Arc<Self>, Settings { name, period }: Settings, count: Cell<u8>) {
         count.set(1);
-        tokio::spawn(async move { self.runs.send((name.to_owned(), UNIX_EPOCH)) });
+        tokio::spawn(async move {
+            use std::iter::{self, once};
+            self.runs.send((once(name).chain(iter::empty()).collect(), UNIX_EPOCH))
+        });
     }
 }
 

@@ -31,6 +31,7 @@ pub(super) fn job(job: &JobStatus) -> Value {
         "schedule": job.schedule,
         "next_due": job.next_due.and_then(timestamp),
         "next_due_date": job.next_due_date,
+        "overdue": job.is_overdue,
         "last_due": job.last_due.and_then(timestamp),
         "last_end": job.last_end.and_then(timestamp),
         "last_error": job.last_error,

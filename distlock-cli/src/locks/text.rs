@@ -94,10 +94,11 @@ pub(super) fn job(job: &JobStatus) -> String {
 
 fn last_run(job: &JobStatus) -> String {
     let outcome = job.last_error.as_ref().map_or("succeeded".to_owned(), |error| format!("failed: {error}"));
-    match job.last_due {
+    let last = match job.last_due {
         Some(_) => format!("due {}, ended {}, {outcome}", or_never(job.last_due), or_never(job.last_end)),
         None => or_never(None),
-    }
+    };
+    if job.is_overdue { format!("OVERDUE; {last}") } else { last }
 }
 
 fn or_never(time: Option<SystemTime>) -> String {

@@ -80,8 +80,8 @@ impl Attempt<'_> {
             1 => job.records.lock(format_args!("@{due}")),
             _ => job.records.lock(format_args!("@{due}/{number}")),
         };
-        // A run that blocks its task would keep this lock, and all replicas would wait for it. So with `max_hold`, this lock has a limit, too:
-        // the wait for the job's lock, and the run. The run before may take `max_hold` beyond the next due time.
+        // A run that blocks its task would keep this lock, and all replicas would wait for it. So with `max_hold`, this lock has a limit, too.
+        // It covers the wait for the job's lock, which the run before may hold for `max_hold` beyond the next due time, and then this run.
         let mut max_wait = Options::MAX_WAIT;
         if let Some(max_hold) = job.max_hold {
             max_wait = max_wait.min(until(self.next_due).unwrap_or_default().saturating_add(max_hold));
@@ -100,7 +100,11 @@ impl Attempt<'_> {
             job.log.attempt_ended(due, &job.schedule.date(due), number, &outcome);
             Ok::<_, LockError>(encode(&outcome))
         };
-        let outcome = decode(&request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await?);
+        let outcome = match request.wait(wait).idempotent(job.schedule.keep(due)).name(NAME).run(decide).await {
+            // If this replica asked again, it would take over from the next one that blocks, and so on for ever.
+            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => held_too_long(),
+            saved => decode(&saved?),
+        };
         if decided.get().is_some() {
             job.record(due, number, &outcome).await;
         }
@@ -135,9 +139,7 @@ impl Attempt<'_> {
         };
         match ended {
             Err(LockError::Busy { .. }) if !has_lock.load(Ordering::Relaxed) => Ok(Outcome::Skipped),
-            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => {
-                Ok(Outcome::Failed { ended: now(), error: "it was stopped after `max_hold`".to_owned() })
-            }
+            Err(LockError::Lost { reason: LostReason::HeldTooLong, .. }) => Ok(held_too_long()),
             ended => ended,
         }
     }
@@ -158,12 +160,12 @@ impl Attempt<'_> {
             contained(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
         });
         // `max_hold` also stops a job with `OnLost::Finish`.
-        let held_too_long = async {
+        let max_hold = async {
             if lease.lost().await != LostReason::HeldTooLong {
                 pending::<()>().await;
             }
         };
-        match select(pin!(running), pin!(held_too_long)).await {
+        match select(pin!(running), pin!(max_hold)).await {
             Either::Left((Ok(()), _)) => Ok(Outcome::Succeeded { ended: now() }),
             Either::Left((Err(error), _)) if !lease.is_stopping() => Ok(Outcome::Failed { ended: now(), error }),
             _ => Err(interruption(&lease)),
@@ -187,6 +189,10 @@ impl Attempt<'_> {
         let limit = self.job.schedule.start_within.map(|time| until(self.due.saturating_add(time.as_secs())));
         self.time_left().min(limit.map_or(Duration::MAX, Option::unwrap_or_default))
     }
+}
+
+fn held_too_long() -> Outcome {
+    Outcome::Failed { ended: now(), error: "it was stopped after `max_hold`".to_owned() }
 }
 
 /// Each caller runs under a lock, so this doesn't fail.

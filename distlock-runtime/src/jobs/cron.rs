@@ -140,6 +140,7 @@ mod tests {
         for (expression, tz, cause) in [
             ("0 0 2 * * ?", "UTC", "leave out the seconds"),
             ("0 2 * * ? *", "UTC", "leave out the year"),
+            ("0 2 * * * 2027", "UTC", "leave out the year"),
             ("0 0 2 * * ? 2027", "UTC", "the seconds and the year"),
             ("CRON_TZ=Europe/Berlin 0 2 * * *", "UTC", "`tz`"),
             ("0 2 * * * curl -u me:secret", "UTC", "command"),

@@ -25,6 +25,8 @@ pub struct JobStatus {
     pub next_due: Option<SystemTime>,
     /// The same as a date in the schedule's time zone, such as `2027-01-04T02:00:00+01:00[Europe/Berlin]`.
     pub next_due_date: Option<String>,
+    /// Whether two due times have passed since the last outcome. Then no replica is up, or a run is taking long.
+    pub is_overdue: bool,
     /// When the last run that has ended was due.
     pub last_due: Option<SystemTime>,
     /// When it ended.
@@ -58,7 +60,10 @@ impl LockManager {
         let schedule = text(&status, "/schedule").unwrap_or_default();
         let parsed = Schedule::parse(&schedule);
         let next_due = parsed.as_ref().and_then(|schedule| schedule.next(now()));
+        let reached = number(&status, "/reached").max(number(&status, "/since")).unwrap_or(0);
+        let overdue = parsed.as_ref().and_then(|schedule| schedule.after(reached).nth(1));
         Ok(Some(JobStatus {
+            is_overdue: overdue.is_some_and(|overdue| overdue <= now()),
             key: records.name,
             schedule,
             next_due: time(next_due),

@@ -4,6 +4,7 @@
 //! in between.
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -51,21 +52,27 @@ impl Records {
         }
     }
 
+    /// Returns `None` also if the status is being replaced, or can't be read now.
+    pub(super) async fn status_at_once(&self) -> Option<Value> {
+        let options = self.options.wait(Duration::ZERO).retry(0);
+        Records { locks: self.locks.clone(), name: self.name.clone(), options }.read(STATUS).await.ok()?
+    }
+
     /// Replaces the status by what `change` returns for it, and returns that. The lock keeps other writers out, and readers wait for it.
     pub(super) async fn change_status(&self, change: impl FnOnce(Value) -> Value) -> Result<Value, LockError> {
         let replace = async {
             self.replace(LISTED, era().into()).await?;
-            let saved = self.read(STATUS).await?;
-            let has_status = saved.is_some();
-            let old = if has_status { saved } else { self.read(COPY).await? };
-            let is_new = old.is_none();
-            let new = change(old.unwrap_or_default());
-            // Without a status, the copy may be all that a crash has left.
-            if has_status {
+            let (status, copy) = match self.read(STATUS).await? {
+                None => (None, self.read(COPY).await?),
+                status => (status, None),
+            };
+            let new = change(status.clone().or(copy.clone()).unwrap_or_default());
+            // Without a status, the copy is all that a crash has left, so it stays until the status is saved.
+            if status.is_some() {
                 self.replace(COPY, new.clone()).await?;
             }
             self.replace(STATUS, new.clone()).await?;
-            if !is_new {
+            if status.is_some() || copy.is_some() {
                 self.forget(COPY).await?;
             }
             Ok(new)
@@ -75,7 +82,7 @@ impl Records {
 
     /// Returns `None` if there is no record, or none that can be read.
     pub(super) async fn read(&self, suffix: &str) -> Result<Option<Value>, LockError> {
-        // The function runs only if there is no result, and its error isn't saved.
+        // The call's function runs only if there is no record. It then fails with `None`, so nothing is saved. The call's own errors are `Some`.
         match self.call(suffix, Err(None)).await {
             Ok(saved) => Ok(Some(saved)),
             Err(None | Some(LockError::UnreadableResult { .. })) => Ok(None),

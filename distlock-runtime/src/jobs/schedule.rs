@@ -61,7 +61,7 @@ impl Schedule {
     }
 
     /// Sets how often a due time is tried, over all processes, if the job fails. Range: 1, the default, to 100. The pauses double from 10 s
-    /// on, and are shorter if the attempts wouldn't fit otherwise. The process that has failed pauses up to 10 s longer, so another tries first.
+    /// on, and are shorter if the attempts wouldn't fit otherwise. Processes other than the one that has failed pause up to 5 s less, so they try first.
     pub fn attempts(self, attempts: u32) -> Schedule {
         Schedule { attempts, ..self }
     }
@@ -145,14 +145,14 @@ impl Schedule {
         (Duration::from_secs(periods) + SKEW).min(Options::MAX_KEEP)
     }
 
-    /// The pause after a failed attempt. All pauses together take less than the time in which an attempt may start.
+    /// The pause after a failed attempt. All pauses together take at most half of the time in which an attempt may start.
     ///
-    /// The fault may be that of one replica. So the one that `has_failed` lets the others go first, also if its clock is a little ahead.
+    /// The fault may be that of one replica. So the others go before the one that `has_failed`, also if its clock is a little ahead.
     pub(super) fn pause_after(&self, due: u64, attempt: u32, has_failed: bool) -> Duration {
         let period = Duration::from_secs(self.next(due).unwrap_or(u64::MAX) - due);
         let longest = period.min(self.start_within.unwrap_or(period)) / (2 * self.attempts);
         let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1)).min(longest);
-        if has_failed { pause + pause.min(FIRST_PAUSE) } else { pause }
+        if has_failed { pause } else { pause.saturating_sub((pause * 3 / 4).min(FIRST_PAUSE / 2)) }
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_pauses_double_and_fit_into_the_period() {
-        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, false).as_millis());
+        let pauses = |schedule: Schedule| [1, 2, 3].map(|attempt| schedule.pause_after(0, attempt, true).as_millis());
         assert_eq!(pauses(every(86_400).attempts(4)), [10_000, 20_000, 40_000]);
         assert_eq!(pauses(every(2).attempts(4)), [250; 3]);
         assert_eq!(pauses(every(86_400).attempts(4).start_within(Duration::from_secs(120))), [10_000, 15_000, 15_000]);

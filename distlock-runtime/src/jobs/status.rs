@@ -42,8 +42,7 @@ impl Job {
         let since = number(&status, "/since").unwrap_or(start).min(start);
         let success = number(&status, "/success/due").unwrap_or(0).max(since).min(start);
         self.report_success(success, number(&status, "/success/ended"));
-        // If the last run is in the future, the time for which it counts begins now.
-        self.run_counts(number(&status, "/last/due").unwrap_or(0));
+        self.note_run(number(&status, "/last/due").unwrap_or(0));
         Ok(self.missed_due_time(&status, start).map_or(start, |missed| missed - 1))
     }
 
@@ -55,7 +54,8 @@ impl Job {
         self.records.change_status(|old| self.with_own_schedule(schedules(&old), old, start)).await
     }
 
-    /// Returns the latest due time up to `start`, if it is still to be run.
+    /// Returns the latest due time up to `start`, if it is still to be run. For example, a replica with `@hourly` starts at 8:03, and the
+    /// status has `every 3600s` since yesterday and is done until 7:00. Then 8:00 was due under a known schedule, and is returned.
     fn missed_due_time(&self, status: &Value, start: u64) -> Option<u64> {
         let schedules = schedules(status);
         let settled = number(status, "/done").unwrap_or(0).max(*schedules.values().min()?);
@@ -83,6 +83,7 @@ impl Job {
             if let Some(since) = schedules.get(&own) {
                 reached = reached_by_any.max(*since);
             }
+            // Another schedule is dropped if it had a due time since the last outcome, and nobody came to it.
             schedules.retain(|schedule, since| {
                 *schedule == own || next_due(schedule, reached_by_any.max(*since)).is_some_and(|next| next >= due)
             });
@@ -106,7 +107,8 @@ impl Job {
             ("last", "/last/due", run.clone(), has_run),
             ("success", "/success/due", run, has_run && !has_failed),
         ];
-        // A late outcome sets nothing back. But a run has started only after a later one in the future had ceased to count.
+        // A late outcome must not replace that of a later due time. But a due time in the future may come from a clock that has since been
+        // corrected. If this one has run, `start_run` has decided so. If it was skipped, only a time beyond the allowed skew is replaced.
         let horizon = if has_run { now() } else { now() + SKEW.as_secs() };
         let has_later = |path| number(old, path).is_some_and(|later| later > due && later <= horizon);
         let news = news.into_iter().filter(|(_, path, _, applies)| *applies && !has_later(path));

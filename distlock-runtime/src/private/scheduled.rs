@@ -137,5 +137,12 @@ pub async fn schedule<F: Future>(
         };
         LockRequest { engine, keys, options }.schedule(schedule?, work).await
     };
-    at_end(job.await.inspect_err(|error| events::not_run(Some(site.function), error)))
+    let report = |error: &LockError| match error {
+        // That of another function may come from an end user, and is only a warning.
+        LockError::InvalidOption { .. } => {
+            tracing::error!(target: "distlock", function = site.function, %error, "job can't be scheduled");
+        }
+        _ => events::not_run(Some(site.function), error),
+    };
+    at_end(job.await.inspect_err(report))
 }

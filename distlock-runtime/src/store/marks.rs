@@ -3,6 +3,7 @@
 /// The end of the key under which a call with `at_most_once` saves its mark.
 pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 
+#[allow(dead_code, reason = "only some stores treat marks in their own way")]
 pub(crate) fn is_mark(key: &str) -> bool {
     key.ends_with(MARK_SUFFIX)
 }

@@ -40,6 +40,11 @@ macro_rules! forward_store {
             self.$inner.list_results(prefix, suffix, timeout)
         }
     };
+    (@list_marks $inner:ident) => {
+        fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
+            self.$inner.list_marks(prefix, timeout)
+        }
+    };
     (@revoke $inner:ident) => {
         fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
             self.$inner.revoke(lock)

@@ -63,3 +63,15 @@ fn a_run_in_the_future_delays_a_restarted_job_by_one_period() {
         assert_eq!(world.dues_at(5).await, [31, 32, 4, 5]);
     });
 }
+
+#[test]
+fn a_run_far_in_the_future_delays_no_restarted_job() {
+    script(async |world| {
+        let ahead = world.start(0, 8 * 3_600, each_minute(), || Ok(())).await;
+        until(90 * SECOND).await;
+        ahead.shut_down(MINUTE).await;
+        world.start(1, 0, each_minute(), || Ok(())).await;
+        until(130 * SECOND).await;
+        assert_eq!(world.dues_at(2).await, [481, 2]);
+    });
+}

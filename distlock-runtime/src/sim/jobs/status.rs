@@ -8,7 +8,9 @@ impl World {
     async fn status(&self) -> Option<JobStatus> {
         let link = Link { server: self.server.clone(), lost: 0.0, late: 0.0, flaw: None, batches: None };
         let read = async { LockManager::builder().store(link).build_lazy().unwrap().job_status("job").await };
-        Process::new(9, 0.0).spawn(read).await.unwrap().unwrap()
+        let process = Process::new(9, 0.0);
+        set_clock(&process, 0);
+        process.spawn(read).await.unwrap().unwrap()
     }
 
     /// Runs the hourly job until minute 70.
@@ -29,6 +31,17 @@ fn a_canary_costs_no_missed_run() {
         until(125 * MINUTE).await;
         world.join(2, hourly(), SECOND).await;
         assert_eq!(world.dues_at(130).await, [60, 120]);
+    });
+}
+
+#[test]
+fn a_job_without_a_replica_becomes_overdue() {
+    script(async |world| {
+        world.run_once().await;
+        for (minute, is_overdue) in [(175, false), (185, true)] {
+            until(minute * MINUTE).await;
+            assert_eq!(world.status().await.unwrap().is_overdue, is_overdue);
+        }
     });
 }
 

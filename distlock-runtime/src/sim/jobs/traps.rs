@@ -210,3 +210,19 @@ fn max_hold_frees_the_locks_of_a_blocked_run() {
         assert_eq!(world.dues_at(45).await, [10, 10, 40]);
     });
 }
+
+#[test]
+fn a_run_that_blocks_every_replica_is_not_repeated_for_ever() {
+    let blocks = || {
+        crate::sim::here().block(40 * MINUTE);
+        Ok(())
+    };
+    run(0, async || {
+        let world = World::new();
+        for name in 0..2 {
+            world.start(name, 0, (Schedule::every(10 * MINUTE), Duration::ZERO), blocks).await;
+        }
+        let dues = world.dues_at(100).await;
+        assert!(dues.iter().filter(|due| **due == 10).count() <= 2 && dues.last() > Some(&10), "{dues:?}");
+    });
+}
