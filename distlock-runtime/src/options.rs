@@ -1,6 +1,8 @@
 mod release;
 mod terms;
 
+use std::fmt::Display;
+use std::ops::RangeBounds;
 use std::time::Duration;
 
 pub use self::release::Release;
@@ -252,36 +254,31 @@ impl Options {
     }
 
     fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
-        match self.min_hold {
-            Some(_) if self.idempotent.is_some() => Err(invalid(
+        if self.min_hold.is_some() && self.idempotent.is_some() {
+            return Err(invalid(
                 "min_hold",
                 "an idempotent call already keeps others from repeating its work; leave it out",
-            )),
-            Some(min_hold) if min_hold > Options::MAX_TTL / 2 => Err(invalid(
-                "min_hold",
-                format!("{min_hold:?}; it can be at most 12 h; for work once a day, use `idempotent` or `schedule`"),
-            )),
-            Some(min_hold) if min_hold > ttl / 2 => Err(invalid(
-                "min_hold",
-                format!(
-                    "{min_hold:?}; it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"
-                ),
-            )),
-            _ => Ok(()),
+            ));
         }
+        let rule = "it can be at most 12 h; for work once a day, use `idempotent` or `schedule`";
+        check_range("min_hold", self.min_hold, ..=Options::MAX_TTL / 2, rule)?;
+        check_range(
+            "min_hold",
+            self.min_hold,
+            ..=ttl / 2,
+            format_args!("it can be at most half of the ttl, which is {ttl:?}, so that it also holds after a crash"),
+        )
     }
 
     fn lock_mode(&self) -> Result<LockMode, LockError> {
-        let invalid = |option, reason| Err(LockError::InvalidOption { option, reason });
         let mode = match (self.mode, self.permits) {
             (None, Some(permits)) if (1..=Options::MAX_PERMITS).contains(&permits) => LockMode::Permits(permits),
             (None, Some(permits)) => {
-                let reason = format!("{permits}; there must be from 1 to {}", Options::MAX_PERMITS);
-                return invalid("permits", reason);
+                return Err(invalid("permits", format!("{permits}; there must be from 1 to {}", Options::MAX_PERMITS)));
             }
             (Some(mode), Some(_)) => {
                 let reason = format!("a lock has either permits or a mode, and here the mode is {mode:?}");
-                return invalid("permits", reason);
+                return Err(invalid("permits", reason));
             }
             (Some(Mode::Read), None) => LockMode::Read,
             (Some(Mode::Write | Mode::Exclusive) | None, None) => LockMode::Exclusive,
@@ -289,36 +286,29 @@ impl Options {
         if self.fencing_token && mode.is_shared() {
             let reason =
                 "asked for a lock that others may hold at the same time: a token tells later holders from earlier ones";
-            return invalid("fencing_token", reason.to_owned());
+            return Err(invalid("fencing_token", reason));
         }
         if self.idempotent.is_some() && mode.is_shared() {
             let reason = "asked for a lock that others may hold at the same time, so they would all do the work";
-            return invalid("idempotent", reason.to_owned());
+            return Err(invalid("idempotent", reason));
         }
         Ok(mode)
     }
 
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Terms, LockError> {
-        if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < Options::MIN_TTL) {
-            return Err(invalid("max_hold", format!("{max_hold:?}; it must be at least 100 ms")));
-        }
+        check_range("max_hold", self.max_hold, Options::MIN_TTL.., "it must be at least 100 ms")?;
         // A lock that limits its hold and sets no ttl means the former: the manager's ttl gives way.
         let shortest = self.min_hold.unwrap_or_default().saturating_mul(2).min(Options::MAX_TTL);
         let ttl = self.ttl.unwrap_or(defaults.ttl.max(shortest).min(self.max_hold.unwrap_or(Duration::MAX)));
-        check_ttl(ttl)?;
+        check_ttl(Some(ttl))?;
         self.check_min_hold(ttl)?;
-        if let Some(max_hold) = self.max_hold.filter(|max_hold| *max_hold < ttl) {
-            return Err(invalid("max_hold", format!("{max_hold:?}; it must not be below the ttl, which is {ttl:?}")));
-        }
-        self.wait.map_or(Ok(()), check_wait)?;
+        check_range("max_hold", self.max_hold, ttl.., format_args!("it must not be below the ttl, which is {ttl:?}"))?;
+        check_wait("wait", self.wait)?;
         // A call with a `retry` of its own has said how long it tries.
         let wait = self.wait.or(defaults.wait.filter(|_| self.retry.is_none())).filter(|wait| !wait.is_zero());
-        if let Some(keep) = self.idempotent.filter(|keep| !(Options::MIN_KEEP..=Options::MAX_KEEP).contains(keep)) {
-            return Err(invalid("idempotent", format!("{keep:?}; a result is kept for 1 s to 365 days")));
-        }
-        if let Some(settle) = self.settle.filter(|settle| *settle > Options::MAX_WAIT) {
-            return Err(invalid("settle", format!("{settle:?}; it must be at most 24 h")));
-        }
+        let keep = Options::MIN_KEEP..=Options::MAX_KEEP;
+        check_range("idempotent", self.idempotent, keep, "a result is kept for 1 s to 365 days")?;
+        check_wait("settle", self.settle)?;
         Ok(Terms {
             mode: self.lock_mode()?,
             ttl,
@@ -342,25 +332,29 @@ impl Options {
     }
 }
 
-fn check_ttl(ttl: Duration) -> Result<(), LockError> {
-    if (Options::MIN_TTL..=Options::MAX_TTL).contains(&ttl) {
-        return Ok(());
-    }
-    Err(invalid("ttl", format!("{ttl:?}; it must be from 100 ms to 24 h")))
+pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), LockError> {
+    check_range("ttl", ttl, Options::MIN_TTL..=Options::MAX_TTL, "it must be from 100 ms to 24 h")
 }
 
-fn check_wait(wait: Duration) -> Result<(), LockError> {
-    if wait > Options::MAX_WAIT {
-        return Err(invalid("wait", format!("{wait:?}; it must be at most 24 h")));
-    }
-    Ok(())
+pub(crate) fn check_wait(option: &'static str, wait: Option<Duration>) -> Result<(), LockError> {
+    check_range(option, wait, ..=Options::MAX_WAIT, "it must be at most 24 h")
 }
 
-pub(crate) fn check_timeout(option: &'static str, timeout: Duration) -> Result<(), LockError> {
-    if (Duration::from_millis(1)..=Duration::from_secs(60 * 60)).contains(&timeout) {
-        return Ok(());
+pub(crate) fn check_timeout(option: &'static str, timeout: Option<Duration>) -> Result<(), LockError> {
+    check_range(option, timeout, Duration::from_millis(1)..=Duration::from_secs(60 * 60), "it must be from 1 ms to 1 h")
+}
+
+/// Refuses a duration that is set and out of range. `rule` tells the user what is allowed.
+fn check_range(
+    option: &'static str,
+    value: Option<Duration>,
+    range: impl RangeBounds<Duration>,
+    rule: impl Display,
+) -> Result<(), LockError> {
+    match value {
+        Some(value) if !range.contains(&value) => Err(invalid(option, format!("{value:?}; {rule}"))),
+        _ => Ok(()),
     }
-    Err(invalid(option, format!("{timeout:?}; it must be from 1 ms to 1 h")))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::default_owner;
 use crate::call::Engine;
 use crate::error::invalid;
 use crate::events::{Callback, Listener, LockEvent, ShownKeys};
-use crate::options::{Defaults, Release, check_timeout};
+use crate::options::{Defaults, Release, check_timeout, check_ttl, check_wait};
 use crate::store::{Store, StoreError};
 use crate::stores::registry::Source;
 use crate::stores::{Certificates, StoreConfig};
@@ -325,22 +325,24 @@ impl fmt::Debug for LockManagerBuilder {
 
 impl Config {
     fn defaults(&self, others: Defaults) -> Result<Defaults, LockError> {
-        let defaults = Defaults {
+        if self.max_waiters == Some(0) {
+            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
+        }
+        check_ttl(self.ttl)?;
+        check_wait("wait", self.wait)?;
+        check_timeout("command_timeout", self.command_timeout)?;
+        Ok(Defaults {
             ttl: self.ttl.unwrap_or(others.ttl),
             wait: self.wait.filter(|wait| !wait.is_zero()),
             retry: self.retry.unwrap_or(others.retry),
             command_timeout: self.command_timeout.unwrap_or(others.command_timeout),
             max_waiters: self.max_waiters.unwrap_or(others.max_waiters),
             ..others
-        };
-        if defaults.max_waiters == 0 {
-            return Err(invalid("max_waiters", "it must be at least 1; for no limit, use `usize::MAX`"));
-        }
-        defaults.check().map(|()| defaults)
+        })
     }
 
     fn store(self, mut store: StoreConfig) -> Result<StoreConfig, LockError> {
-        self.connect_timeout.map_or(Ok(()), |timeout| check_timeout("connect_timeout", timeout))?;
+        check_timeout("connect_timeout", self.connect_timeout)?;
         if self.cert.is_some() != self.cert_key.is_some() {
             return Err(invalid(
                 "client_certificate",

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{OnLost, Release, check_timeout, check_ttl, check_wait};
+use super::{OnLost, Release};
+use crate::Backoff;
 use crate::store::LockMode;
-use crate::{Backoff, LockError};
 
 /// The default. A store that is slow, as under load or on a busy disk, may need two round trips of over a second.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -19,14 +19,6 @@ pub(crate) struct Defaults {
     pub(crate) release: Release,
     pub(crate) command_timeout: Duration,
     pub(crate) max_waiters: usize,
-}
-
-impl Defaults {
-    pub(crate) fn check(&self) -> Result<(), LockError> {
-        check_ttl(self.ttl)?;
-        self.wait.map_or(Ok(()), check_wait)?;
-        check_timeout("command_timeout", self.command_timeout)
-    }
 }
 
 impl Default for Defaults {
