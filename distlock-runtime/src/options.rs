@@ -17,6 +17,7 @@ const NO_DEADLINE: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// What is asked of one lock. What is not set comes from the manager.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
+#[must_use]
 pub struct Options {
     ttl: Option<Duration>,
     retry: Option<u32>,
@@ -89,7 +90,6 @@ impl Options {
     pub const MAX_KEEP: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
     /// Asks for nothing in particular.
-    #[must_use]
     pub const fn new() -> Options {
         Options {
             ttl: None,
@@ -113,112 +113,96 @@ impl Options {
     }
 
     /// Sets the length of the lease.
-    #[must_use]
     pub const fn ttl(mut self, ttl: Duration) -> Options {
         self.ttl = Some(ttl);
         self
     }
 
     /// Sets how often the lock is tried again after the first attempt.
-    #[must_use]
     pub const fn retry(mut self, retry: u32) -> Options {
         self.retry = Some(retry);
         self
     }
 
     /// Sets the pauses between the tries.
-    #[must_use]
     pub const fn backoff(mut self, backoff: Backoff) -> Options {
         self.backoff = Some(backoff);
         self
     }
 
     /// Sets how long to wait for the lock.
-    #[must_use]
     pub const fn wait(mut self, wait: Duration) -> Options {
         self.wait = Some(wait);
         self
     }
 
     /// Sets whether the lock brings a fencing token.
-    #[must_use]
     pub const fn fencing_token(mut self, fencing_token: bool) -> Options {
         self.fencing_token = fencing_token;
         self
     }
 
     /// Sets whether a call may use the lock that the calling function holds.
-    #[must_use]
     pub const fn reentrant(mut self, reentrant: bool) -> Options {
         self.not_reentrant = !reentrant;
         self
     }
 
     /// Sets whether the lease is renewed while the lock is held.
-    #[must_use]
     pub const fn watchdog(mut self, watchdog: bool) -> Options {
         self.no_watchdog = !watchdog;
         self
     }
 
     /// Sets the time before which the lock isn't released.
-    #[must_use]
     pub const fn min_hold(mut self, min_hold: Duration) -> Options {
         self.min_hold = Some(min_hold);
         self
     }
 
     /// Sets the time after which the lock is no longer renewed, and the body stopped.
-    #[must_use]
     pub const fn max_hold(mut self, max_hold: Duration) -> Options {
         self.max_hold = Some(max_hold);
         self
     }
 
     /// Sets what happens to the body when the lock is lost.
-    #[must_use]
     pub const fn on_lost(mut self, on_lost: OnLost) -> Options {
         self.on_lost = on_lost;
         self
     }
 
     /// Sets whether a call waits for the confirmation of its release.
-    #[must_use]
     pub const fn release(mut self, release: Release) -> Options {
         self.release = Some(release);
         self
     }
 
     /// Sets whether others may hold the lock at the same time.
-    #[must_use]
     pub const fn mode(mut self, mode: Mode) -> Options {
         self.mode = Some(mode);
         self
     }
 
     /// Sets how many may hold the lock at the same time.
-    #[must_use]
     pub const fn permits(mut self, permits: u32) -> Options {
         self.permits = Some(permits);
         self
     }
 
     /// Sets for how long the result is kept.
-    #[must_use]
     pub const fn idempotent(mut self, keep: Duration) -> Options {
         self.idempotent = Some(keep);
         self
     }
 
     /// Asks for a mark before the body runs.
-    #[must_use]
     pub const fn at_most_once(mut self) -> Options {
         self.at_most_once = true;
         self
     }
 
     /// Sets how long after an earlier attempt its effect may still appear. Only a call that can recover has this.
-    #[must_use]
     pub const fn settle(mut self, settle: Duration) -> Options {
         self.settle = Some(settle);
         self
