@@ -36,7 +36,7 @@ impl Default for Defaults {
 }
 
 /// What holds for one lock: every option has its value, and every value is within its limits.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "each is an option of its own")]
 pub(crate) struct Terms {
     pub(crate) mode: LockMode,
@@ -67,26 +67,7 @@ pub(crate) struct Terms {
 impl Terms {
     /// The terms of a call that will not be made.
     pub(crate) fn nothing() -> Terms {
-        Terms {
-            mode: LockMode::Exclusive,
-            ttl: Duration::ZERO,
-            retry: 0,
-            backoff: Backoff::default(),
-            wait: None,
-            wait_retry: None,
-            fencing_token: false,
-            reentrant: true,
-            watchdog: false,
-            min_hold: None,
-            max_hold: None,
-            on_lost: OnLost::Cancel,
-            release: Release::Confirmed,
-            idempotent: None,
-            at_most_once: false,
-            settle: None,
-            leads: false,
-            command_timeout: Duration::ZERO,
-        }
+        Terms { reentrant: true, ..Terms::default() }
     }
 
     /// For how long to wait for another call of the same task, which is as long as for anybody else.
