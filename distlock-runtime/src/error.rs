@@ -184,9 +184,13 @@ pub(crate) fn invalid(option: &'static str, reason: impl Into<String>) -> LockEr
 }
 
 impl LockError {
+    /// Says that the one attempt at an `operation` has failed. The text continues "could not".
+    pub(crate) fn store(operation: impl Into<String>, source: StoreError) -> LockError {
+        LockError::Store { operation: operation.into(), attempts: 1, source }
+    }
+
     pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {
-        let source = StoreError::permanent(error.to_string());
-        LockError::Store { operation: format!("start a thread for {user}"), attempts: 1, source }
+        LockError::store(format!("start a thread for {user}"), StoreError::permanent(error.to_string()))
     }
 
     /// Returns `true` if somebody else holds the lock. For a web service, this is a 409.

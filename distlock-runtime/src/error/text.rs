@@ -5,13 +5,33 @@ use std::time::Duration;
 
 use super::{LockError, LostReason};
 use crate::clock::wall_time;
-use crate::store::StoreError;
 use crate::text::OneLine;
 
 impl LockError {
-    /// Says that the one attempt at an `operation` has failed. The text continues "could not".
-    pub(crate) fn store(operation: impl Into<String>, source: StoreError) -> LockError {
-        LockError::Store { operation: operation.into(), attempts: 1, source }
+    /// The kind of error in a word, for a label.
+    pub(crate) fn label(&self) -> &'static str {
+        self.names().1
+    }
+
+    /// The name of the variant, and its label.
+    fn names(&self) -> (&'static str, &'static str) {
+        match self {
+            LockError::Busy { .. } => ("Busy", "busy"),
+            LockError::Lost { .. } => ("Lost", "lost"),
+            LockError::WouldDeadlock { .. } => ("WouldDeadlock", "would_deadlock"),
+            LockError::UpgradeNotSupported { .. } => ("UpgradeNotSupported", "upgrade_not_supported"),
+            LockError::InvalidKey { .. } => ("InvalidKey", "invalid_key"),
+            LockError::InvalidOption { .. } => ("InvalidOption", "invalid_option"),
+            LockError::ForeignValue { .. } => ("ForeignValue", "foreign_value"),
+            LockError::DifferentRequest { .. } => ("DifferentRequest", "different_request"),
+            LockError::UnreadableResult { .. } => ("UnreadableResult", "unreadable_result"),
+            LockError::InDoubt { .. } => ("InDoubt", "in_doubt"),
+            LockError::Store { .. } => ("Store", "store"),
+            LockError::Overloaded { .. } => ("Overloaded", "overloaded"),
+            LockError::NotInstalled => ("NotInstalled", "not_installed"),
+            LockError::AlreadyInstalled => ("AlreadyInstalled", "already_installed"),
+            LockError::ShuttingDown => ("ShuttingDown", "shutting_down"),
+        }
     }
 }
 
@@ -94,23 +114,7 @@ impl fmt::Display for LockError {
 /// Shows the kind and the sentence, for the places where Rust shows errors by `Debug`: `main`, `unwrap`, `assert`.
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self {
-            LockError::Busy { .. } => "Busy",
-            LockError::Lost { .. } => "Lost",
-            LockError::WouldDeadlock { .. } => "WouldDeadlock",
-            LockError::UpgradeNotSupported { .. } => "UpgradeNotSupported",
-            LockError::InvalidKey { .. } => "InvalidKey",
-            LockError::InvalidOption { .. } => "InvalidOption",
-            LockError::ForeignValue { .. } => "ForeignValue",
-            LockError::DifferentRequest { .. } => "DifferentRequest",
-            LockError::UnreadableResult { .. } => "UnreadableResult",
-            LockError::InDoubt { .. } => "InDoubt",
-            LockError::Store { .. } => "Store",
-            LockError::Overloaded { .. } => "Overloaded",
-            LockError::NotInstalled => "NotInstalled",
-            LockError::AlreadyInstalled => "AlreadyInstalled",
-            LockError::ShuttingDown => "ShuttingDown",
-        };
+        let (kind, _) = self.names();
         write!(f, "{kind}: {self}")
     }
 }

@@ -6,7 +6,7 @@ use std::{fmt, io, thread};
 use tracing::warn;
 
 use super::contained;
-use crate::{FencingToken, LockError, LostReason, Mode};
+use crate::{FencingToken, LostReason, Mode};
 
 /// Describes something that happened to a lock. [`LockManagerBuilder::listener`](crate::LockManagerBuilder::listener) gets these
 /// events, and has an example.
@@ -198,28 +198,5 @@ fn listen(hear: &Callback, heard: &Receiver<LockEvent>) {
 impl fmt::Debug for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Listener")
-    }
-}
-
-impl LockError {
-    /// The kind of error in a word, for a label.
-    pub(crate) fn label(&self) -> &'static str {
-        match self {
-            LockError::Busy { .. } => "busy",
-            LockError::Lost { .. } => "lost",
-            LockError::WouldDeadlock { .. } => "would_deadlock",
-            LockError::UpgradeNotSupported { .. } => "upgrade_not_supported",
-            LockError::InvalidKey { .. } => "invalid_key",
-            LockError::InvalidOption { .. } => "invalid_option",
-            LockError::ForeignValue { .. } => "foreign_value",
-            LockError::DifferentRequest { .. } => "different_request",
-            LockError::UnreadableResult { .. } => "unreadable_result",
-            LockError::InDoubt { .. } => "in_doubt",
-            LockError::Store { .. } => "store",
-            LockError::Overloaded { .. } => "overloaded",
-            LockError::NotInstalled => "not_installed",
-            LockError::AlreadyInstalled => "already_installed",
-            LockError::ShuttingDown => "shutting_down",
-        }
     }
 }
