@@ -10,17 +10,42 @@ use super::{LockEventKind, Reporter, contained};
 use crate::LostReason;
 
 pub(super) fn count(subject: Reporter<'_>, event: &LockEventKind) {
+    let result = |value| with(subject, "result", value);
+    let count_call = |name, labels: Vec<Label>| counter!(name, labels).increment(1);
+    // Each lock counts, however many a call has.
+    let locks = u32::try_from(subject.keys.len()).unwrap_or(u32::MAX);
+    let count_locks = |name, labels: Vec<Label>| counter!(name, labels).increment(locks.into());
+    let time_locks = |name, time: Duration| histogram!(name, labels(subject)).record_many(time, subject.keys.len());
     record(|| match *event {
+        // These are about a call, and are counted once.
         LockEventKind::GaveUp { reason, waited, .. } => search_ended(subject, reason, waited),
         LockEventKind::Cancelled { waited } => search_ended(subject, "cancelled", waited),
         LockEventKind::Replayed { waited } => search_ended(subject, "replayed", waited),
-        LockEventKind::Dropped {} => counter!("distlock_calls_dropped_total", labels(subject)).increment(1),
-        LockEventKind::InDoubt { outcome } => {
-            counter!("distlock_doubts_total", with(subject, "result", outcome)).increment(1);
+        LockEventKind::Nested => {}
+        LockEventKind::Dropped {} => count_call("distlock_calls_dropped_total", labels(subject)),
+        LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", result(outcome)),
+        LockEventKind::NotSaved { .. } => count_call("distlock_results_unsaved_total", labels(subject)),
+
+        LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(locks),
+        LockEventKind::Refused { .. } => count_locks("distlock_attempts_failed_total", result("busy")),
+        LockEventKind::Failed { .. } => count_locks("distlock_attempts_failed_total", result("store")),
+        LockEventKind::Renewed { late } => {
+            count_locks("distlock_renewals_total", result("extended"));
+            time_locks("distlock_renewal_lateness_seconds", late);
         }
-        LockEventKind::NotSaved { .. } => counter!("distlock_results_unsaved_total", labels(subject)).increment(1),
-        // Each lock counts, however many a call has.
-        _ => subject.keys.iter().for_each(|_| count_one(subject, event)),
+        LockEventKind::RenewalFailed { .. } => count_locks("distlock_renewals_total", result("failed")),
+        LockEventKind::Lost { reason, .. } => {
+            count_locks("distlock_losses_total", with(subject, "reason", word(reason)));
+        }
+        LockEventKind::Ended { held_for } => {
+            time_locks("distlock_held_seconds", held_for);
+            gauge!("distlock_held", labels(subject)).decrement(locks);
+        }
+        LockEventKind::ReleaseFailed { .. } => count_locks("distlock_releases_failed_total", labels(subject)),
+        LockEventKind::Reclaimed { freed } => {
+            count_locks("distlock_reclaims_total", result(if freed { "freed" } else { "nothing_there" }));
+        }
+        LockEventKind::LeftToExpire => count_locks("distlock_reclaims_total", result("left_to_expire")),
     });
 }
 
@@ -37,41 +62,6 @@ pub(super) fn record(work: impl FnOnce()) {
         && !HAS_PANICKED.swap(true, Ordering::Relaxed)
     {
         warn!(target: "distlock", panic, "the recorder of metrics panicked; locks go on, and what they do may not be counted");
-    }
-}
-
-fn count_one(subject: Reporter<'_>, event: &LockEventKind) {
-    let result = |value| with(subject, "result", value);
-    match *event {
-        LockEventKind::Acquired { .. } => gauge!("distlock_held", labels(subject)).increment(1.0),
-        LockEventKind::Refused { .. } => counter!("distlock_attempts_failed_total", result("busy")).increment(1),
-        LockEventKind::Failed { .. } => counter!("distlock_attempts_failed_total", result("store")).increment(1),
-        LockEventKind::Renewed { late } => {
-            counter!("distlock_renewals_total", result("extended")).increment(1);
-            histogram!("distlock_renewal_lateness_seconds", labels(subject)).record(late.as_secs_f64());
-        }
-        LockEventKind::RenewalFailed { .. } => counter!("distlock_renewals_total", result("failed")).increment(1),
-        LockEventKind::Lost { reason, .. } => {
-            counter!("distlock_losses_total", with(subject, "reason", word(reason))).increment(1);
-        }
-        LockEventKind::Ended { held_for } => {
-            histogram!("distlock_held_seconds", labels(subject)).record(held_for.as_secs_f64());
-            gauge!("distlock_held", labels(subject)).decrement(1.0);
-        }
-        LockEventKind::ReleaseFailed { .. } => counter!("distlock_releases_failed_total", labels(subject)).increment(1),
-        LockEventKind::Reclaimed { freed } => {
-            let value = if freed { "freed" } else { "nothing_there" };
-            counter!("distlock_reclaims_total", result(value)).increment(1);
-        }
-        LockEventKind::LeftToExpire => counter!("distlock_reclaims_total", result("left_to_expire")).increment(1),
-        // These are about a call, and are counted once.
-        LockEventKind::Nested
-        | LockEventKind::Replayed { .. }
-        | LockEventKind::GaveUp { .. }
-        | LockEventKind::Cancelled { .. }
-        | LockEventKind::Dropped {}
-        | LockEventKind::InDoubt { .. }
-        | LockEventKind::NotSaved { .. } => {}
     }
 }
 
