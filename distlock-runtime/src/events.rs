@@ -16,7 +16,7 @@ mod meters;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error, field, info, warn};
 
 pub(crate) use self::context::{CallContext, ShownKeys};
 pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
@@ -145,11 +145,7 @@ impl Reporter<'_> {
     /// A result couldn't be saved yet.
     pub(crate) fn saving_failed(self, error: &StoreError) {
         let text = "the result of the call couldn't be saved, trying again";
-        if self.context.warns_of_failure(error) {
-            event!(warn, self, "not saved yet", { error = self.text(error), }, "{text}");
-        } else {
-            event!(debug, self, "not saved yet", { error = self.text(error), }, "{text}");
-        }
+        self.log_failure("not saved yet", error, None, text, text);
     }
 
     /// A result could not be saved, or not as it is.
@@ -175,11 +171,8 @@ impl Reporter<'_> {
 
     pub(crate) fn failed(self, error: &StoreError) {
         self.tell(|| LockEventKind::Failed { error: error.to_string() });
-        if self.context.warns_of_failure(error) {
-            event!(warn, self, "failed", { error = self.text(error), }, "request for the lock failed");
-        } else {
-            event!(debug, self, "failed", { error = self.text(error), }, "request for the lock failed");
-        }
+        let text = "request for the lock failed";
+        self.log_failure("failed", error, None, text, text);
     }
 
     pub(crate) fn late_grant(self) {
@@ -196,11 +189,8 @@ impl Reporter<'_> {
 
     pub(crate) fn renewal_failed(self, error: &StoreError, remaining: Duration) {
         self.tell(|| LockEventKind::RenewalFailed { error: error.to_string(), remaining });
-        if self.context.warns_of_failure(error) {
-            event!(warn, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed, trying again until the lease ends");
-        } else {
-            event!(debug, self, "unknown", { error = self.text(error), ?remaining, }, "renewal failed");
-        }
+        let warning = "renewal failed, trying again until the lease ends";
+        self.log_failure("unknown", error, Some(remaining), warning, "renewal failed");
     }
 
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
@@ -227,11 +217,8 @@ impl Reporter<'_> {
 
     pub(crate) fn release_failed(self, error: &StoreError) {
         self.tell(|| LockEventKind::ReleaseFailed { error: error.to_string() });
-        if self.context.warns_of_failure(error) {
-            event!(warn, self, "unknown", { error = self.text(error), }, "release failed, trying again until the key has expired");
-        } else {
-            event!(debug, self, "unknown", { error = self.text(error), }, "release failed");
-        }
+        let warning = "release failed, trying again until the key has expired";
+        self.log_failure("unknown", error, None, warning, "release failed");
     }
 
     /// The watchdog has released what a call had left behind, or may have.
@@ -243,6 +230,16 @@ impl Reporter<'_> {
     pub(crate) fn left_to_expire(self, why: &str) {
         self.tell(|| LockEventKind::LeftToExpire);
         self.warn_within_budget("left", &format!("lock could not be freed and is left to expire: {why}"));
+    }
+
+    /// Logs `warning` if the lock may warn of this failure, and otherwise `text` at debug level.
+    fn log_failure(self, result: &str, error: &StoreError, remaining: Option<Duration>, warning: &str, text: &str) {
+        let remaining = remaining.map(field::debug);
+        if self.context.warns_of_failure(error) {
+            event!(warn, self, result, { error = self.text(error), remaining, }, "{warning}");
+        } else {
+            event!(debug, self, result, { error = self.text(error), remaining, }, "{text}");
+        }
     }
 
     fn warn_within_budget(self, result: &str, text: &str) {
