@@ -179,19 +179,17 @@ const BREATH: Duration = Duration::from_millis(2);
 /// Until nobody is left who could tell of something.
 fn listen(hear: &Callback, heard: &Receiver<LockEvent>) {
     let mut panicked = false;
-    while let Ok(first) = heard.recv() {
-        let mut next = Some(first);
-        while let Some(event) = next {
-            if let Err(panic) = contained(|| hear(&event))
-                && !std::mem::replace(&mut panicked, true)
-            {
-                warn!(target: "distlock", panic, "the listener panicked; it gets the next event all the same");
-            }
-            next = heard.try_recv().ok().or_else(|| {
-                thread::sleep(BREATH);
-                heard.try_recv().ok()
-            });
+    let mut next = heard.recv();
+    while let Ok(event) = next {
+        if let Err(panic) = contained(|| hear(&event))
+            && !std::mem::replace(&mut panicked, true)
+        {
+            warn!(target: "distlock", panic, "the listener panicked; it gets the next event all the same");
         }
+        next = heard.try_recv().or_else(|_| {
+            thread::sleep(BREATH);
+            heard.recv()
+        });
     }
 }
 
