@@ -17,7 +17,6 @@ use crate::store::{Lock, Save};
 use crate::token::Token;
 
 /// What a call asks for. Only its context changes, which counts the attempts.
-#[derive(Debug)]
 pub(crate) struct Request {
     /// The number of the lock manager's engine.
     pub(crate) engine: u64,
@@ -117,7 +116,6 @@ impl Site {
 }
 
 /// What an idempotent call has returned, as it's saved under one of its keys.
-#[derive(Debug)]
 pub(crate) struct CallResult {
     pub(crate) key: Key,
     pub(crate) text: Arc<str>,
@@ -136,7 +134,7 @@ impl CallResult {
 }
 
 /// The locks of a request as the store knows them: each key with a token.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Acquisition {
     pub(crate) request: Arc<Request>,
     token: Token,

@@ -12,7 +12,6 @@ use crate::clock::Time;
 use crate::store::StoreError;
 
 /// Who learns what happens to the locks of a call: the log, by the call's span, and the application's listener.
-#[derive(Debug)]
 pub(crate) struct CallContext {
     pub(crate) span: Span,
     pub(crate) function: Option<&'static str>,

@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 const FIRST_REPORT: Duration = Duration::from_secs(5);
 const LONGEST_SILENCE: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct FailureLog {
     /// When the period ends, and how many warnings it has had.
     period: Mutex<(Time, u32)>,

@@ -1,7 +1,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
-use std::{fmt, io, thread};
+use std::{io, thread};
 
 use tracing::warn;
 
@@ -190,11 +190,5 @@ fn listen(hear: &Callback, heard: &Receiver<LockEvent>) {
             thread::sleep(BREATH);
             heard.recv()
         });
-    }
-}
-
-impl fmt::Debug for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Listener")
     }
 }
