@@ -1,4 +1,4 @@
-//! Scheduled jobs, on top of the public API of [`LockManager`](crate::LockManager). Only the options of their request, and their log, are private.
+//! Scheduled jobs, on top of the public API of [`LockManager`]. Only the options of their request, and their log, are private.
 //!
 //! Each replica sleeps until the next due time, and then asks for an attempt. A job has these keys:
 //!
@@ -33,7 +33,7 @@ use crate::clock::unix_millis;
 use crate::events::{JobLog, Outcome};
 use crate::options::Options;
 use crate::sync::Mutex;
-use crate::{Lease, LockError, LockRequest};
+use crate::{Lease, LockError, LockManager, LockRequest};
 
 /// The name of all results that jobs save. So a function and a command can share a job.
 const NAME: &str = "distlock job";
@@ -124,13 +124,12 @@ struct Job {
 }
 
 impl Job {
-    fn new(request: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
+    fn new(LockRequest { engine, keys, options }: LockRequest, schedule: Schedule) -> Result<Job, LockError> {
         schedule.check()?;
-        let (locks, keys, options) = request.into_parts();
         let (options, max_hold) = options.of_job()?;
         let name = keys.first().cloned().unwrap_or_default();
-        let log = JobLog::new(&name, locks.engine.shown_keys);
-        let records = Records { locks, name, options: options.wait(RECORD_WAIT) };
+        let log = JobLog::new(&name, engine.shown_keys);
+        let records = Records { locks: LockManager { engine }, name, options: options.wait(RECORD_WAIT) };
         let job = Job { records, keys, max_hold, schedule, future_run: Mutex::default(), log };
         job.check()?;
         Ok(job)

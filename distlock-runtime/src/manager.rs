@@ -32,7 +32,7 @@ pub use self::request::LockRequest;
 use crate::call::Engine;
 use crate::clock::Time;
 use crate::key::Key;
-use crate::options::Defaults;
+use crate::options::{Defaults, Options};
 use crate::store::{Store, Unsupported};
 #[cfg(feature = "postgres")]
 pub(crate) use crate::stores::postgres::explain;
@@ -172,7 +172,7 @@ impl LockManager {
 
     /// Asks for the lock on `key`. A key has 1 to 1,024 bytes.
     pub fn lock(&self, key: impl Into<String>) -> LockRequest {
-        LockRequest::new(self.engine.clone(), key.into())
+        self.lock_all([key])
     }
 
     /// Asks for several locks, from 1 to 256. You get all of them or none.
@@ -180,7 +180,8 @@ impl LockManager {
     /// All callers take the locks in the same order, so that no two wait for each other. With [`wait`](LockRequest::wait), a call holds its
     /// first locks while it waits for the rest.
     pub fn lock_all<K: Into<String>>(&self, keys: impl IntoIterator<Item = K>) -> LockRequest {
-        LockRequest::for_all(self.engine.clone(), keys.into_iter().map(Into::into).collect())
+        let keys = keys.into_iter().map(Into::into).collect();
+        LockRequest { engine: self.engine.clone(), keys, options: Options::new() }
     }
 
     /// Removes the saved result of an idempotent call, and clears the mark of one with `at_most_once`. So the next call does the work again.

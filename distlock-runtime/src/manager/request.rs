@@ -34,14 +34,6 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    pub(crate) fn new(engine: Arc<Engine>, key: String) -> LockRequest {
-        LockRequest::for_all(engine, vec![key])
-    }
-
-    pub(crate) fn for_all(engine: Arc<Engine>, keys: Vec<String>) -> LockRequest {
-        LockRequest { engine, keys, options: Options::new() }
-    }
-
     /// Sets how long the store keeps the lock after a crash. While the lock is held, it is renewed. Range: 100 ms to 24 h.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with(|options| options.ttl(ttl))
@@ -237,11 +229,6 @@ impl LockRequest {
     pub(crate) fn with(mut self, set: impl FnOnce(Options) -> Options) -> Self {
         self.options = set(self.options);
         self
-    }
-
-    #[cfg(feature = "idempotent")]
-    pub(crate) fn into_parts(self) -> (crate::LockManager, Vec<String>, Options) {
-        (crate::LockManager { engine: self.engine }, self.keys, self.options)
     }
 
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
