@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::IdempotentRequest;
+use super::{DetachableRequest, IdempotentRequest, OnDrop};
 use crate::LockError;
 use crate::call::LeaseCell;
 use crate::call::at_most_once::Gate;
@@ -123,6 +123,33 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
             returned
         };
         request.run_with(Some(cell), gated).await
+    }
+}
+
+impl<T, E> AtMostOnceRequest<'static, T, E> {
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<Self> {
+        DetachableRequest { request: self, on_drop }
+    }
+}
+
+impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
+    /// Returns the saved result, or runs `future` unless the key is in doubt.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`AtMostOnceRequest::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`OnDrop`].
+    pub fn run<F>(self, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: From<LockError> + Send + 'static,
+    {
+        self.run_by(future, AtMostOnceRequest::run)
     }
 }
 

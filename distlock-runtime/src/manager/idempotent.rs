@@ -3,7 +3,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::LockRequest;
+use super::{DetachableRequest, LockRequest, OnDrop};
 use crate::LockError;
 use crate::call::{LeaseCell, Prepared, Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
@@ -57,6 +57,11 @@ impl IdempotentRequest {
         IdempotentRequest { identity: self.identity.and_then(|identity| identity.named(name.into().into())), ..self }
     }
 
+    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
+    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
+        DetachableRequest { request: self, on_drop }
+    }
+
     /// Checks the keys and options, and that the store supports them. It sends nothing, so a program can call it when it starts.
     ///
     /// # Errors
@@ -99,5 +104,25 @@ impl IdempotentRequest {
         let result_type = settling.result_type();
         let prepared = identity.and_then(|identity| request.prepare(Identity { result_type, ..identity }));
         run(of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })), future, settling)
+    }
+}
+
+impl DetachableRequest<IdempotentRequest> {
+    /// Returns the saved result, or runs `future` while the lock is held.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`IdempotentRequest::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`OnDrop`].
+    pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Serialize + DeserializeOwned + Send + 'static,
+        E: From<LockError> + Send + 'static,
+    {
+        self.run_by(future, IdempotentRequest::run)
     }
 }

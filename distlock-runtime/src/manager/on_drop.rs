@@ -1,13 +1,9 @@
 //! The option `on_drop`, without the attribute.
 
 use futures_util::future::Either;
-#[cfg(feature = "idempotent")]
-use serde::{Serialize, de::DeserializeOwned};
 
 use super::LockRequest;
 use super::finish::{Marked, Started, finish_on_drop};
-#[cfg(feature = "idempotent")]
-use super::{AtMostOnceRequest, IdempotentRequest};
 use crate::LockError;
 
 /// Tells what happens to a running function when its call is dropped, as after a timeout or when an HTTP client disconnects. In the
@@ -38,29 +34,13 @@ pub enum OnDrop {
 #[derive(Debug)]
 #[must_use = "nothing runs until `run` is awaited"]
 pub struct DetachableRequest<R> {
-    request: R,
-    on_drop: OnDrop,
+    pub(super) request: R,
+    pub(super) on_drop: OnDrop,
 }
 
 impl LockRequest {
     /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
     pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<LockRequest> {
-        DetachableRequest { request: self, on_drop }
-    }
-}
-
-#[cfg(feature = "idempotent")]
-impl IdempotentRequest {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
-    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<IdempotentRequest> {
-        DetachableRequest { request: self, on_drop }
-    }
-}
-
-#[cfg(feature = "idempotent")]
-impl<T, E> AtMostOnceRequest<'static, T, E> {
-    /// Sets what happens to the work when the call is dropped. Default: [`OnDrop::Cancel`]. Set it last, right before `run`.
-    pub fn on_drop(self, on_drop: OnDrop) -> DetachableRequest<Self> {
         DetachableRequest { request: self, on_drop }
     }
 }
@@ -85,50 +65,12 @@ impl DetachableRequest<LockRequest> {
     }
 }
 
-#[cfg(feature = "idempotent")]
-impl DetachableRequest<IdempotentRequest> {
-    /// Returns the saved result, or runs `future` while the lock is held.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`IdempotentRequest::run`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`OnDrop`].
-    pub fn run<T, E, F>(self, future: F) -> impl Future<Output = Result<T, E>>
-    where
-        F: Future<Output = Result<T, E>> + Send + 'static,
-        T: Serialize + DeserializeOwned + Send + 'static,
-        E: From<LockError> + Send + 'static,
-    {
-        self.run_by(future, IdempotentRequest::run)
-    }
-}
-
-#[cfg(feature = "idempotent")]
-impl<T, E> DetachableRequest<AtMostOnceRequest<'static, T, E>> {
-    /// Returns the saved result, or runs `future` unless the key is in doubt.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`AtMostOnceRequest::run`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`OnDrop`].
-    pub fn run<F>(self, future: F) -> impl Future<Output = Result<T, E>>
-    where
-        F: Future<Output = Result<T, E>> + Send + 'static,
-        T: Serialize + DeserializeOwned + Send + 'static,
-        E: From<LockError> + Send + 'static,
-    {
-        self.run_by(future, AtMostOnceRequest::run)
-    }
-}
-
 impl<R> DetachableRequest<R> {
-    fn run_by<F, C>(self, future: F, run: fn(R, Either<F, Marked<F>>) -> C) -> impl Future<Output = C::Output>
+    pub(super) fn run_by<F, C>(
+        self,
+        future: F,
+        run: fn(R, Either<F, Marked<F>>) -> C,
+    ) -> impl Future<Output = C::Output>
     where
         C: Future + Send + 'static,
     {
