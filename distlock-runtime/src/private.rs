@@ -4,9 +4,6 @@ mod no_future;
 #[cfg(feature = "idempotent")]
 mod scheduled;
 
-#[cfg(feature = "idempotent")]
-use std::any::type_name;
-
 pub use std::boxed::Box;
 
 pub use core::format_args;
@@ -14,8 +11,7 @@ pub use core::option::Option;
 pub use core::result::Result;
 pub use core::time::Duration;
 
-pub use crate::key::Keys;
-pub use crate::key::{Key, KeyBuilder, KeyPart};
+pub use crate::key::{Key, KeyBuilder, KeyPart, Keys};
 pub use crate::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
@@ -94,7 +90,6 @@ pub fn use_manager(manager: &LockManager) -> Option<LockManager> {
 
 /// A call of an annotated function. It's prepared when the function's future is first polled, since only then is it known which lock
 /// manager is in scope.
-#[allow(missing_debug_implementations)]
 pub struct Call {
     manager: Option<LockManager>,
     keys: Result<Keys, LockError>,
@@ -114,29 +109,6 @@ impl Call {
         site: &'static Site,
     ) -> Call {
         Call { manager, keys: keys.map(Into::into), options, site, identity: Ok(Identity::default()), lease: None }
-    }
-
-    /// Names the function of an idempotent call by a closure in it. That knows the types that the function is called with, and
-    /// `module_path!` doesn't.
-    #[cfg(feature = "idempotent")]
-    #[must_use]
-    pub fn in_function<T>(self, _: T) -> Call {
-        self.in_closure(type_name::<T>())
-    }
-
-    #[cfg(feature = "idempotent")]
-    fn in_closure(self, closure: &'static str) -> Call {
-        // `trim_end_matches` would build a searcher in every call.
-        let function = std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
-        Call { identity: self.identity.map(|identity| Identity { function, ..identity }), ..self }
-    }
-
-    /// What makes two calls with the same key the same request.
-    #[cfg(feature = "idempotent")]
-    #[must_use]
-    #[inline(never)]
-    pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
-        Call { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
     }
 
     /// What identifies the results of the function, in place of its path.
@@ -171,8 +143,30 @@ impl Call {
     }
 }
 
+#[cfg(feature = "idempotent")]
+impl Call {
+    /// Names the function of an idempotent call by a closure in it. That knows the types that the function is called with, and
+    /// `module_path!` doesn't.
+    #[must_use]
+    pub fn in_function<T>(self, _: T) -> Call {
+        self.in_closure(std::any::type_name::<T>())
+    }
+
+    fn in_closure(self, closure: &'static str) -> Call {
+        // `trim_end_matches` would build a searcher in every call.
+        let function = std::iter::successors(Some(closure), |path| path.strip_suffix("::{{closure}}")).last();
+        Call { identity: self.identity.map(|identity| Identity { function, ..identity }), ..self }
+    }
+
+    /// What makes two calls with the same key the same request.
+    #[must_use]
+    #[inline(never)]
+    pub fn fingerprint<T: serde::Serialize + ?Sized>(self, of: &T) -> Call {
+        Call { identity: self.identity.and_then(|identity| identity.with_fingerprint(of)), ..self }
+    }
+}
+
 /// Has the lease of a function once that runs.
-#[allow(missing_debug_implementations)]
 pub struct LeaseSource(LeaseCell);
 
 impl LeaseSource {
