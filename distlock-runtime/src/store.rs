@@ -126,6 +126,8 @@ use crate::FencingToken;
 ///
 /// Don't block the thread in a future. Work in `spawn_blocking` or in a spawned task goes on after the future was dropped, and may set the
 /// lock later. So `release` must wait for that work, or answer [`settled: false`](Released::settled).
+// The default methods name their parameters for the documentation.
+#[allow(unused_variables)]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Refuses a lock that this store can't keep, before anything is sent. By default, that is every lock that several may hold, that needs a
     /// fencing token, or that is [`idempotent`](Lock::idempotent).
@@ -156,14 +158,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Such a store implements [`ping`](Self::ping). Its [`wait`](Self::wait) reports each request and each answer, and has its own timer:
     /// between two requests, distlock may poll it rarely, and during an outage not at all.
     fn shard(&self, key: &str) -> Option<Shard> {
-        let _ = key;
         None
     }
 
     /// Checks with a cheap request that the server of the lock's key answers and takes writes. It changes nothing. By default, this
     /// [connects](Self::connect).
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        let _ = lock;
         self.connect()
     }
 
@@ -207,7 +207,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The answer is [`Acquired::Granted`]. If the lock is [`idempotent`](Lock::idempotent), it is [`Acquired::Done`] as soon as its key has
     /// a saved result. The caller has neither the lock nor a place in the queue then.
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
-        let _ = (lock, report);
         None
     }
 
@@ -232,40 +231,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// Only a nested call needs this, if the calling function has no fencing token for its keys. By default, such a call fails.
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        let _ = lock;
         let text = "this store issues no fencing token for a lock that is held; ask for one in the calling function";
         Box::pin(ready(Err(StoreError::permanent(text).because(Cause::NotImplemented))))
     }
 
     /// Returns the saved result of a key, if there is one.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        let _ = lock;
         Box::pin(ready(Err(no_results())))
     }
 
     /// Removes the saved result of a key, and says whether there was one.
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        let _ = lock;
         Box::pin(ready(Err(no_results())))
     }
 
     /// Tells who holds the lock on a key and who waits for it, and whether it has a saved result. It changes nothing. By default, this fails.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        let _ = lock;
         Box::pin(ready(Err(lacks("status"))))
     }
 
     /// Lists the locks that are held and whose keys begin with `prefix`, each once and in any order. No request keeps the server busy for
     /// long, and each takes at most `timeout`. By default, this fails.
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        let _ = (prefix, timeout);
         paged((), |()| ready(Err(lacks("list"))))
     }
 
     /// Lists the keys that begin with `prefix`, end with `suffix` and have a saved result, in pages as [`list`](Self::list) does. The suffix
     /// is `%distlock.` and a word. Only the lists of jobs and of keys in doubt need this. By default, this fails.
     fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        let _ = (prefix, suffix, timeout);
         pages((), |()| ready(Err(lacks("list_results"))))
     }
 
@@ -280,20 +273,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// From then on, [`renew`](Self::renew) answers these holders with [`StoreError::revoked`]. They can still release their locks and
     /// save their results, since nobody else has had the lock.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        let _ = lock;
         Box::pin(ready(Err(lacks("revoke"))))
     }
 
     /// Checks the settings of the servers. Each request takes at most `timeout`. By default, there are no findings.
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        let _ = timeout;
         Box::pin(ready(Vec::new()))
     }
 
     /// Runs on the lock manager's runtime for as long as the lock manager exists, for what a store does in the background. If the store
     /// learns that a lock was lost, it calls `lost` with the token. Otherwise the next renewal notices.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        let _ = lost;
         Box::pin(pending())
     }
 }
