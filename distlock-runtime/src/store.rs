@@ -304,6 +304,9 @@ fn lacks(method: &str) -> StoreError {
 /// The future that a store returns. It is boxed, so that a URL can choose the store.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// The future of a request that may fail. The trait spells it out, because users can't name this type.
+pub(crate) type Reply<'a, T> = Boxed<'a, Result<T, StoreError>>;
+
 /// Takes the answer for one of several locks: its index and its result.
 pub type Answer<'a, T> = &'a (dyn Fn(usize, Result<T, StoreError>) + Send + Sync);
 

@@ -12,15 +12,15 @@ use std::time::Duration;
 pub use self::entry::{Entry, Fencing};
 pub(super) use self::entry::{WeakLost, split, value};
 use super::StoreBackend;
-use crate::store::Store;
 pub use crate::store::{Boxed as BoxFuture, LockMode as Kind, StoreError as BackendError};
+use crate::store::{Reply, Store};
 use crate::{FencingToken, MemoryStore};
 
 #[deprecated(note = "use `MemoryStore`")]
 pub type MemoryBackend = StoreBackend<MemoryStore>;
 
-/// The future of a request that may fail.
-pub(super) type Reply<'a, T> = BoxFuture<'a, Result<T, BackendError>>;
+/// The future of a batch, with an answer for each entry.
+pub(super) type Replies<'a, T> = BoxFuture<'a, Vec<Result<T, BackendError>>>;
 
 /// Where a backend leaves the connection of an attempt.
 pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
@@ -109,10 +109,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released>;
 
     /// Restarts the lease of each entry that is held. The answers are in the order of the entries.
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>>;
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed>;
 
     /// Releases each entry. The answers are in the order of the entries.
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>>;
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released>;
 }
 
 impl<B: Backend + ?Sized> Backend for Arc<B> {
@@ -168,11 +168,11 @@ impl<B: Backend + ?Sized> Backend for Arc<B> {
         (**self).release(entry)
     }
 
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Renewed, BackendError>>> {
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed> {
         (**self).renew(entries)
     }
 
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> BoxFuture<'a, Vec<Result<Released, BackendError>>> {
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
         (**self).release_all(entries)
     }
 }

@@ -15,8 +15,8 @@ use tracing::debug;
 use super::attempts::{Attempts, Request};
 use super::backend::{self, AcquiredAll, Backend, Entry, Fencing, Listener, Turn, WeakLost, split};
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Store, StoreError,
-    Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, LockMode, Lost, OnWaitEvent, Refusal, Released, Renewed, Reply, Store,
+    StoreError, Unsupported,
 };
 use crate::stores::wait::ask_until_granted;
 use crate::{FencingToken, task};
@@ -57,7 +57,7 @@ impl Store for BackendStore {
         Err(Unsupported { option, reason: reason.to_owned() })
     }
 
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Reply<'_, ()> {
         self.backend.prepare()
     }
 
@@ -65,7 +65,7 @@ impl Store for BackendStore {
         true
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             match self.ask(locks, false).await {
                 // After this error, the lock manager releases the locks and goes on with a new token.
@@ -81,7 +81,7 @@ impl Store for BackendStore {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         self.backend.reuses_values().then(|| Box::pin(self.queue(lock, report)) as _)
     }
 
@@ -114,7 +114,7 @@ impl Store for BackendStore {
         }))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
             let value = self.attempts.get(&lock).value;
             let entry = self.entry(&Lock { fenced: true, ..lock }, &value);

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::backend::{
-    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Reply, RouteSlot, Turn, WeakLost,
+    Acquired, AcquiredAll, Attempt, Backend, Entry, Listener, Released, Renewed, Replies, RouteSlot, Turn, WeakLost,
     split,
 };
 use super::waiters::Waiters;
-use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Store, StoreError, WaitEvent};
+use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent};
 use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
@@ -134,7 +134,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         })
     }
 
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Vec<Result<Renewed, StoreError>>> {
+    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed> {
         Box::pin(async move {
             let answers = Answers::new(entries);
             self.store.renew(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
@@ -151,7 +151,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(async move { self.release_all(&[entry]).await.pop().unwrap_or_else(no_answer) })
     }
 
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Boxed<'a, Vec<Result<Released, StoreError>>> {
+    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
         Box::pin(async move {
             let answers = Answers::new(entries);
             self.store.release(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;

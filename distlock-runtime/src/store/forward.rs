@@ -2,8 +2,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
-    Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Reply,
+    Shard, Store, Unsupported,
 };
 use crate::FencingToken;
 
@@ -14,7 +14,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).check(lock)
     }
 
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Reply<'_, ()> {
         (**self).connect()
     }
 
@@ -22,7 +22,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).shard(key)
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         (**self).ping(lock)
     }
 
@@ -38,15 +38,15 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).schema()
     }
 
-    fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn migrate(&self) -> Reply<'_, ()> {
         (**self).migrate()
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         (**self).acquire(locks)
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         (**self).wait(lock, report)
     }
 
@@ -58,19 +58,19 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).release(locks, answer)
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         (**self).fencing_token(lock)
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         (**self).result(lock)
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         (**self).forget(lock)
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         (**self).status(lock)
     }
 
@@ -86,7 +86,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).list_marks(prefix, timeout)
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         (**self).revoke(lock)
     }
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::FencingToken;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released, Renewed,
-    Store, StoreError, Unsupported, WaitEvent, is_mark,
+    Reply, Store, StoreError, Unsupported, WaitEvent, is_mark,
 };
 use crate::stores::memory::MemoryStore;
 use crate::sync::Mutex;
@@ -161,7 +161,7 @@ impl Store for TestStore {
         self.memory.check(lock)
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let is_answered = self.begin(timeout(locks)).await?;
             if self.refuses() {
@@ -172,7 +172,7 @@ impl Store for TestStore {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         Some(Box::pin(async move {
             loop {
                 report(WaitEvent::Asking);
@@ -200,7 +200,7 @@ impl Store for TestStore {
         Box::pin(self.batch(locks, answer, |answer| self.memory.release(locks, answer)))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
             let token = self.memory.fencing_token(lock).await;
@@ -208,7 +208,7 @@ impl Store for TestStore {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
             let result = self.memory.result(lock).await;
@@ -216,7 +216,7 @@ impl Store for TestStore {
         })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move {
             let is_answered = self.begin(lock.timeout).await?;
             let forgotten = self.memory.forget(lock).await;
@@ -224,7 +224,7 @@ impl Store for TestStore {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         self.memory.status(lock)
     }
 
@@ -236,7 +236,7 @@ impl Store for TestStore {
         self.memory.list_results(prefix, suffix, timeout)
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         self.memory.revoke(lock)
     }
 
