@@ -13,7 +13,7 @@ use super::backend::{
     split,
 };
 use super::waiters::Waiters;
-use crate::store::{self, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent};
+use crate::store::{self, Answer, Boxed, Grant, Lock, LockMode, Refusal, Reply, Store, StoreError, WaitEvent};
 use crate::sync::Mutex;
 use crate::{FencingToken, LockManager};
 
@@ -136,14 +136,12 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed> {
         Box::pin(async move {
-            let answers = Answers::new(entries);
-            self.store.renew(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
             let renewed = |answer: Result<_, StoreError>| match answer {
                 Ok(store::Renewed::Extended) => Ok(Renewed::Extended),
                 Err(error) if !error.is_revoked() => Err(error),
                 _ => Ok(Renewed::NotHeld),
             };
-            answers.in_order().map(renewed).collect()
+            self.batch(entries, S::renew).await.map(renewed).collect()
         })
     }
 
@@ -153,9 +151,8 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
         Box::pin(async move {
-            let answers = Answers::new(entries);
-            self.store.release(&self.locks(entries), &|index, answer| answers.set(index, answer)).await;
-            answers.in_order().zip(entries).map(|(answer, entry)| Ok(self.released(entry, answer?.held))).collect()
+            let answers = self.batch(entries, S::release).await;
+            answers.zip(entries).map(|(answer, entry)| Ok(self.released(entry, answer?.held))).collect()
         })
     }
 }
@@ -184,6 +181,22 @@ impl<S: Store> StoreBackend<S> {
             Poll::Pending => answers.try_recv().map_or(Poll::Pending, Poll::Ready),
         })
         .await
+    }
+
+    /// Collects the answers to a batch, which a store gives in any order.
+    async fn batch<T: Send + Sync>(
+        &self,
+        entries: &[Entry<'_>],
+        send: for<'a> fn(&'a S, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
+    ) -> impl Iterator<Item = Result<T, StoreError>> {
+        let slots: Vec<_> = entries.iter().map(|_| OnceLock::new()).collect();
+        let answer = |index: usize, answer| {
+            if let Some(slot) = slots.get(index) {
+                slot.get_or_init(|| answer);
+            }
+        };
+        send(&self.store, &self.locks(entries), &answer).await;
+        slots.into_iter().map(|slot| slot.into_inner().unwrap_or_else(no_answer))
     }
 
     fn released(&self, entry: &Entry<'_>, held: bool) -> Released {
@@ -242,25 +255,6 @@ fn granted(acquired: store::Acquired) -> Result<Result<Grant, Refusal>, StoreErr
         store::Acquired::Granted(grant) => Ok(Ok(grant)),
         store::Acquired::Refused(refusal) => Ok(Err(refusal)),
         store::Acquired::Done(_) => Err(StoreError::permanent("the store returned a result that nobody asked for")),
-    }
-}
-
-/// Collects the answers to a batch, which a store gives in any order.
-struct Answers<T>(Vec<OnceLock<Result<T, StoreError>>>);
-
-impl<T> Answers<T> {
-    fn new(entries: &[Entry<'_>]) -> Answers<T> {
-        Answers(entries.iter().map(|_| OnceLock::new()).collect())
-    }
-
-    fn set(&self, index: usize, answer: Result<T, StoreError>) {
-        if let Some(slot) = self.0.get(index) {
-            slot.get_or_init(|| answer);
-        }
-    }
-
-    fn in_order(self) -> impl Iterator<Item = Result<T, StoreError>> {
-        self.0.into_iter().map(|slot| slot.into_inner().unwrap_or_else(no_answer))
     }
 }
 
