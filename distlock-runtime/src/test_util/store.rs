@@ -110,6 +110,18 @@ impl TestStore {
         take(&mut self.faults.lock().refused)
     }
 
+    fn request<'a, T: Send + 'a>(
+        &'a self,
+        lock: Lock<'a>,
+        send: fn(&'a MemoryStore, Lock<'a>) -> Reply<'a, T>,
+    ) -> Reply<'a, T> {
+        Box::pin(async move {
+            let is_answered = self.begin(lock.timeout).await?;
+            let answer = send(&self.memory, lock).await;
+            if is_answered { answer } else { Err(unanswered(lock.timeout).await) }
+        })
+    }
+
     async fn batch<'a, T>(
         &'a self,
         locks: &'a [Lock<'a>],
@@ -201,27 +213,15 @@ impl Store for TestStore {
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
-        Box::pin(async move {
-            let is_answered = self.begin(lock.timeout).await?;
-            let token = self.memory.fencing_token(lock).await;
-            if is_answered { token } else { Err(unanswered(lock.timeout).await) }
-        })
+        self.request(lock, Store::fencing_token)
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
-        Box::pin(async move {
-            let is_answered = self.begin(lock.timeout).await?;
-            let result = self.memory.result(lock).await;
-            if is_answered { result } else { Err(unanswered(lock.timeout).await) }
-        })
+        self.request(lock, Store::result)
     }
 
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
-        Box::pin(async move {
-            let is_answered = self.begin(lock.timeout).await?;
-            let forgotten = self.memory.forget(lock).await;
-            if is_answered { forgotten } else { Err(unanswered(lock.timeout).await) }
-        })
+        self.request(lock, Store::forget)
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
