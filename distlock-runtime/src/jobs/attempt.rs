@@ -3,7 +3,7 @@
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,6 +14,7 @@ use super::{Job, JobRun, NAME, now, until};
 use crate::clock::Time;
 use crate::events::{Outcome, contained};
 use crate::options::Options;
+use crate::sync::Mutex;
 use crate::{Lease, LockError, LostReason, Release};
 
 /// For how long after a run was last seen a replica may take it over. It is well below the time for which an outcome is kept. So a replica
@@ -33,15 +34,15 @@ pub(super) struct Attempt<'a> {
     due: u64,
     number: u32,
     next_due: u64,
-    /// Until when this replica may take over, in nanoseconds of its monotonic clock.
-    takeover: AtomicU64,
+    /// Until when this replica may take over.
+    takeover: Mutex<Time>,
     has_run: AtomicBool,
 }
 
 impl Attempt<'_> {
     pub(super) fn new(job: &Job, due: u64, number: u32) -> Attempt<'_> {
         let next_due = job.schedule.next(due).unwrap_or(u64::MAX);
-        Attempt { job, due, number, next_due, takeover: AtomicU64::new(0), has_run: AtomicBool::new(false) }
+        Attempt { job, due, number, next_due, takeover: Mutex::default(), has_run: AtomicBool::new(false) }
     }
 
     pub(super) fn ran_here(&self) -> bool {
@@ -173,11 +174,11 @@ impl Attempt<'_> {
     }
 
     fn saw_run(&self, time: Time) {
-        self.takeover.store(time.saturating_add(TAKEOVER).as_nanos(), Ordering::Relaxed);
+        *self.takeover.lock() = time.saturating_add(TAKEOVER);
     }
 
     fn takeover_left(&self) -> Duration {
-        Time::from_nanos(self.takeover.load(Ordering::Relaxed)).remaining()
+        self.takeover.lock().remaining()
     }
 
     /// For how long this due time matters: until the next one, or for as long as its run may need a takeover.
