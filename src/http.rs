@@ -33,10 +33,8 @@ use std::time::Duration;
 use http::header::RETRY_AFTER;
 use http::{Method, request::Parts, response};
 use sha2::{Digest, Sha256};
-use tower_layer::Layer;
 
 pub use self::saved::SavedResponse;
-use self::service::Config;
 pub use self::service::{Idempotency, ResponseFuture};
 use crate::{LockError, LockManager, OnLost};
 
@@ -47,7 +45,27 @@ use crate::{LockError, LockManager, OnLost};
 /// Both bodies must implement `From<Bytes>`, as axum's does.
 #[derive(Clone)]
 #[must_use = "nothing is protected until the layer is added to a service"]
-pub struct IdempotencyLayer(Config);
+pub struct IdempotencyLayer {
+    // The methods of the layer describe these.
+    locks: LockManager,
+    name: String,
+    scope: Arc<Scope>,
+    methods: Vec<Method>,
+    is_required: bool,
+    keep: Duration,
+    wait: Option<Duration>,
+    max_hold: Option<Duration>,
+    on_lost: OnLost,
+    at_most_once: bool,
+    definite: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
+    max_request: usize,
+    max_response: usize,
+    save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
+    fingerprint: Arc<Fingerprint>,
+}
+
+type Scope = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
 
 impl IdempotencyLayer {
     /// Creates a layer. Layers with the same `name` share their keys.
@@ -59,7 +77,7 @@ impl IdempotencyLayer {
         name: impl Into<String>,
         scope: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> IdempotencyLayer {
-        IdempotencyLayer(Config {
+        IdempotencyLayer {
             locks,
             name: name.into(),
             scope: Arc::new(scope),
@@ -75,38 +93,38 @@ impl IdempotencyLayer {
             max_response: saved::MAX_RESPONSE,
             save_if: Arc::new(is_final),
             fingerprint: Arc::new(request::content),
-        })
+        }
     }
 
     /// Sets the methods that are protected. Requests with any other pass. Default: `POST` and `PATCH`.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
-        Self(Config { methods: methods.into_iter().collect(), ..self.0 })
+        Self { methods: methods.into_iter().collect(), ..self }
     }
 
     /// Sets whether a request with a protected method and without the header gets 400. By default it passes, unprotected.
     pub fn required(self, required: bool) -> Self {
-        Self(Config { is_required: required, ..self.0 })
+        Self { is_required: required, ..self }
     }
 
     /// Sets for how long a response is replayed. Default: 24 hours. Range: 1 s to 365 days.
     pub fn keep(self, keep: Duration) -> Self {
-        Self(Config { keep, ..self.0 })
+        Self { keep, ..self }
     }
 
     /// Lets a duplicate wait this long for the first request's response, up to 24 hours. By default it gets 409 at once.
     pub fn wait(self, wait: Duration) -> Self {
-        Self(Config { wait: Some(wait).filter(|wait| !wait.is_zero()), ..self.0 })
+        Self { wait: Some(wait).filter(|wait| !wait.is_zero()), ..self }
     }
 
     /// Ends the lock after this time, so that a handler that hangs doesn't block its key for ever. Default: no limit.
     pub fn max_hold(self, max_hold: Duration) -> Self {
-        Self(Config { max_hold: Some(max_hold), ..self.0 })
+        Self { max_hold: Some(max_hold), ..self }
     }
 
     /// Sets what happens to the handler when its lock is lost. By default it is dropped, and the client gets 500. A handler that
     /// goes on runs beside its retry, so use [`OnLost::Finish`] only if it works in a transaction with `postgres::hold` and `save`.
     pub fn on_lost(self, on_lost: OnLost) -> Self {
-        Self(Config { on_lost, ..self.0 })
+        Self { on_lost, ..self }
     }
 
     /// Sets whether the handler begins at most once for a key. Default: `false`.
@@ -114,18 +132,18 @@ impl IdempotencyLayer {
     /// With `true`, a crash, a panic, a lost lock or a response that is neither saved nor [definite](Self::definite) leaves the key in
     /// doubt. A retry then gets the problem `in-doubt`, and the handler doesn't run.
     pub fn at_most_once(self, at_most_once: bool) -> Self {
-        Self(Config { at_most_once, ..self.0 })
+        Self { at_most_once, ..self }
     }
 
     /// Turns on [`at_most_once`](Self::at_most_once), and sets which unsaved responses prove that the handler has had no effect. After
     /// these, a retry runs it again. By default they are 4xx, except the timeouts 408 and 499.
     pub fn definite(self, is_definite: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
-        Self(Config { at_most_once: true, definite: Arc::new(is_definite), ..self.0 })
+        Self { at_most_once: true, definite: Arc::new(is_definite), ..self }
     }
 
     /// Sets the size of the largest request body in bytes. A larger one gets 413. Default: 2 MiB.
     pub fn max_request(self, bytes: usize) -> Self {
-        Self(Config { max_request: bytes, ..self.0 })
+        Self { max_request: bytes, ..self }
     }
 
     /// Sets the size of the largest response body that is saved, in bytes. Default: 256 KiB, which fits every store but Kubernetes.
@@ -133,20 +151,20 @@ impl IdempotencyLayer {
     /// A larger body, or a stream of server-sent events, is passed on. The layer then saves only that the handler has answered, and a retry gets 500.
     /// [`SavedResponse::of`] always has the default.
     pub fn max_response(self, bytes: usize) -> Self {
-        Self(Config { max_response: bytes, ..self.0 })
+        Self { max_response: bytes, ..self }
     }
 
     /// Sets which responses are saved. After any other, a retry runs the handler again.
     ///
     /// By default these are 2xx, 3xx, 402, 404 and 410, and 409 unless it has a `Retry-After`.
     pub fn save_if(self, save_if: impl Fn(&response::Parts) -> bool + Send + Sync + 'static) -> Self {
-        Self(Config { save_if: Arc::new(save_if), ..self.0 })
+        Self { save_if: Arc::new(save_if), ..self }
     }
 
     /// Sets what must be equal in a retry, beside its method and path. The closure gets the request's head and body. By default, these are
     /// the query, the `Content-Type` and the body. A request with a used key and another fingerprint gets 422.
     pub fn fingerprint<T: AsRef<[u8]>>(self, of: impl Fn(&Parts, &[u8]) -> T + Send + Sync + 'static) -> Self {
-        Self(Config { fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()), ..self.0 })
+        Self { fingerprint: Arc::new(move |head, body| Sha256::digest(of(head, body)).into()), ..self }
     }
 
     /// Returns the layer if its options are in range, and its store saves results. Call it last, so that a mistake stops your program when
@@ -156,7 +174,7 @@ impl IdempotencyLayer {
     ///
     /// [`LockError::InvalidOption`], or [`LockError::InvalidKey`] if the name is too long.
     pub fn check(self) -> Result<Self, LockError> {
-        self.0.check().map(|()| self)
+        self.validate().map(|()| self)
     }
 }
 
@@ -173,19 +191,8 @@ fn is_refusal(response: &response::Parts) -> bool {
     response.status.is_client_error() && !matches!(response.status.as_u16(), 408 | 499)
 }
 
-impl<S> Layer<S> for IdempotencyLayer {
-    type Service = Idempotency<S>;
-
-    fn layer(&self, inner: S) -> Idempotency<S> {
-        if let Err(error) = self.0.check() {
-            problem::report_mistake(&error);
-        }
-        Idempotency::new(inner, self.0.clone())
-    }
-}
-
 impl fmt::Debug for IdempotencyLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IdempotencyLayer").field("name", &self.0.name).finish_non_exhaustive()
+        f.debug_struct("IdempotencyLayer").field("name", &self.name).finish_non_exhaustive()
     }
 }

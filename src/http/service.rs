@@ -4,58 +4,39 @@ use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use http::request::Parts;
-use http::{Method, Request, Response, response};
+use http::{Request, Response};
 use http_body::Body;
 use pin_project_lite::pin_project;
 use serde::{Deserialize, Serialize};
+use tower_layer::Layer;
 use tower_service::Service;
 
-use super::problem::Problem;
-use super::relay;
+use super::problem::{Problem, report_mistake};
 use super::request::{self, BoxError, IDEMPOTENCY_KEY};
 use super::saved::SavedResponse;
-use crate::{IdempotentRequest, Lease, LockError, LockManager, LockRequest, OnDrop, OnLost};
+use super::{IdempotencyLayer, relay};
+use crate::{IdempotentRequest, Lease, LockError, LockRequest, OnDrop};
 
 /// The name of all results that the layer saves.
 const NAME: &str = "distlock http";
 
-type Scope = dyn Fn(&Parts) -> Option<String> + Send + Sync;
-type Fingerprint = dyn Fn(&Parts, &[u8]) -> [u8; 32] + Send + Sync;
-
-/// The methods of `IdempotencyLayer` describe these.
-#[derive(Clone)]
-pub(super) struct Config {
-    pub(super) locks: LockManager,
-    pub(super) name: String,
-    pub(super) scope: Arc<Scope>,
-    pub(super) methods: Vec<Method>,
-    pub(super) is_required: bool,
-    pub(super) keep: Duration,
-    pub(super) wait: Option<Duration>,
-    pub(super) max_hold: Option<Duration>,
-    pub(super) on_lost: OnLost,
-    pub(super) at_most_once: bool,
-    pub(super) definite: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
-    pub(super) max_request: usize,
-    pub(super) max_response: usize,
-    pub(super) save_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
-    pub(super) fingerprint: Arc<Fingerprint>,
-}
-
-/// The service that an [`IdempotencyLayer`](super::IdempotencyLayer) makes.
+/// The service that an [`IdempotencyLayer`] makes.
 #[derive(Clone)]
 pub struct Idempotency<S> {
     inner: S,
-    config: Arc<Config>,
+    config: Arc<IdempotencyLayer>,
 }
 
-impl<S> Idempotency<S> {
-    pub(super) fn new(inner: S, config: Config) -> Idempotency<S> {
-        Idempotency { inner, config: Arc::new(config) }
+impl<S> Layer<S> for IdempotencyLayer {
+    type Service = Idempotency<S>;
+
+    fn layer(&self, inner: S) -> Idempotency<S> {
+        if let Err(error) = self.validate() {
+            report_mistake(&error);
+        }
+        Idempotency { inner, config: Arc::new(self.clone()) }
     }
 }
 
@@ -95,7 +76,7 @@ where
 
 async fn once<S, B, R>(
     mut inner: S,
-    config: Arc<Config>,
+    config: Arc<IdempotencyLayer>,
     request: Request<B>,
 ) -> Result<Response<R>, NotSaved<R, S::Error>>
 where
@@ -143,8 +124,8 @@ where
     Ok(first.or_else(|| saved.replay()).ok_or(Problem::ResponseNotSaved)?)
 }
 
-impl Config {
-    pub(super) fn check(&self) -> Result<(), LockError> {
+impl IdempotencyLayer {
+    pub(super) fn validate(&self) -> Result<(), LockError> {
         if self.methods.is_empty() {
             tracing::warn!(target: "distlock", "`IdempotencyLayer` has no methods, so it protects no request");
         }
