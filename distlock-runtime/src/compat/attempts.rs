@@ -99,5 +99,5 @@ fn id(lock: &Lock<'_>) -> String {
 }
 
 fn expiry(lock: &Lock<'_>) -> Time {
-    Time::now().saturating_add(lock.ttl).saturating_add(FORGET)
+    Time::after(lock.ttl).saturating_add(FORGET)
 }

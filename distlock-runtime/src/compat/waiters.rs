@@ -72,5 +72,5 @@ impl Waiter {
 }
 
 fn first<'a>(queue: &'a [Waiter], key: &str) -> Option<&'a Waiter> {
-    queue.iter().find(|waiter| waiter.key == key && Time::now().saturating_since(waiter.seen) <= PATIENCE)
+    queue.iter().find(|waiter| waiter.key == key && waiter.seen.age() <= PATIENCE)
 }

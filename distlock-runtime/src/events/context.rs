@@ -103,7 +103,7 @@ impl CallContext {
 
     /// How long ago the lock was asked for.
     pub(super) fn waited(&self) -> Duration {
-        Time::now().saturating_since(self.asked)
+        self.asked.age()
     }
 
     pub(crate) fn attempts(&self) -> u32 {

@@ -47,7 +47,7 @@ impl FailureLog {
             log: self,
             cause: error.to_string(),
             since,
-            next: Time::now().saturating_add(FIRST_REPORT),
+            next: Time::after(FIRST_REPORT),
             _counted: self.outages.count(),
         }
     }
@@ -76,8 +76,8 @@ pub(crate) struct OutageLog<'a> {
 impl OutageLog<'_> {
     pub(crate) fn still_down(&mut self, error: &StoreError) {
         if Time::now() >= self.next {
-            let (down_for, failures) = (Time::now().saturating_since(self.since), self.log.take_count());
-            self.next = Time::now().saturating_add(down_for.min(LONGEST_SILENCE));
+            let (down_for, failures) = (self.since.age(), self.log.take_count());
+            self.next = Time::after(down_for.min(LONGEST_SILENCE));
             warn!(target: "distlock", %error, ?down_for, failures, "the store is still down");
         }
     }
@@ -88,7 +88,7 @@ impl OutageLog<'_> {
     }
 
     pub(crate) fn back(self) {
-        let (down_for, failures) = (Time::now().saturating_since(self.since), self.log.take_count());
+        let (down_for, failures) = (self.since.age(), self.log.take_count());
         info!(target: "distlock", outage = self.cause, ?down_for, failures, "the store is back");
     }
 }
