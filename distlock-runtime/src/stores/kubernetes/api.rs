@@ -127,7 +127,7 @@ impl Api {
 
     /// Repeats a request that the server hasn't looked at, or has put off, for as long as there is time.
     async fn send(&self, path: &str, call: &Call) -> Reply<Response> {
-        let deadline = Time::now().saturating_add(call.time);
+        let deadline = Time::after(call.time);
         let mut time = call.time;
         loop {
             time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
@@ -146,7 +146,7 @@ impl Api {
                 }
                 Err(broken) => broken.is_unprocessed,
             };
-            time = deadline.saturating_since(Time::now());
+            time = deadline.remaining();
             if !may_repeat || time < SHORTEST_REPEAT {
                 let broke = |Broken { why, .. }| format!("the connection to {} broke ({why})", connection.name);
                 return response.map_err(|broken| StoreError::interrupted(broke(broken)));

@@ -236,7 +236,7 @@ impl Service for Kubernetes {
             sleep(POLL).await;
             wakeup.notify_one();
         }
-        sleep(POLL.saturating_sub(Time::now().saturating_since(begin))).await;
+        sleep(POLL.saturating_sub(begin.age())).await;
     }
 
     /// The server may go on with a request whose stream was reset.

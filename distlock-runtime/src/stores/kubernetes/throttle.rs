@@ -18,7 +18,7 @@ pub(super) struct Throttle(AtomicU64);
 
 impl Throttle {
     pub(super) fn pause(&self) -> Duration {
-        Time::from_nanos(self.0.load(Ordering::Relaxed)).saturating_since(Time::now())
+        Time::from_nanos(self.0.load(Ordering::Relaxed)).remaining()
     }
 
     pub(super) fn note(&self, status: StatusCode, headers: &HeaderMap) {
@@ -28,7 +28,7 @@ impl Throttle {
         if is_throttled {
             // The jitter keeps processes from returning all at once.
             let pause = retry_after(header.unwrap_or_default(), SystemTime::now()).mul_f64(1.0 + fastrand::f64() / 8.0);
-            self.0.fetch_max(Time::now().saturating_add(pause).as_nanos(), Ordering::Relaxed);
+            self.0.fetch_max(Time::after(pause).as_nanos(), Ordering::Relaxed);
         }
     }
 }

@@ -153,8 +153,7 @@ impl<C> Connection<C> {
     }
 
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        let silent_since = Time::from_nanos(self.silent_since.load(Ordering::Relaxed));
-        Time::now().saturating_since(silent_since) >= time.max(SHORTEST_SILENCE)
+        Time::from_nanos(self.silent_since.load(Ordering::Relaxed)).age() >= time.max(SHORTEST_SILENCE)
     }
 
     /// Has further requests use a new connection, and lets those in flight end.

@@ -82,7 +82,7 @@ impl Heartbeats {
             pace,
             state: Mutex::new(State { polled: Time::now(), news: None }),
         });
-        self.due.lock().push((Time::now().saturating_add(pause), Arc::downgrade(&idle)));
+        self.due.lock().push((Time::after(pause), Arc::downgrade(&idle)));
         self.added.notify_one();
         let mut woken = pin!(wakeup.woken());
         poll_fn(|cx| {

@@ -169,7 +169,7 @@ impl Connection {
             Some(error) if spoils_connection(error) => true,
             // A server that is no primary may have been one until now. Then there is another primary to connect to. While there is
             // none, the age limit keeps us from connecting again and again.
-            Some(error) if is_demoted(error) => Time::now().saturating_since(self.opened) >= DEMOTION_PATIENCE,
+            Some(error) if is_demoted(error) => self.opened.age() >= DEMOTION_PATIENCE,
             _ => {
                 if self.silent_since.load(Ordering::Relaxed) != 0 {
                     self.silent_since.store(0, Ordering::Relaxed);
@@ -214,7 +214,7 @@ pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> 
 
 /// The rest of a timeout that began at `begin`.
 pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
-    timeout.saturating_sub(Time::now().saturating_since(begin))
+    timeout.saturating_sub(begin.age())
 }
 
 /// The same lock, with what is left of its timeout since `begin`.

@@ -158,7 +158,7 @@ impl Service {
     }
 
     fn since_asked(&self) -> Duration {
-        Time::now().saturating_since(Time::from_nanos(self.asked.load(Ordering::Relaxed)))
+        Time::from_nanos(self.asked.load(Ordering::Relaxed)).age()
     }
 }
 

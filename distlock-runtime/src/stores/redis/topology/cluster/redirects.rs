@@ -68,13 +68,13 @@ impl<'a> Redirects<'a> {
         let lock = locks.first().ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
         let slot = slot(lock.key);
         let node = cluster.owner(slot, search).await?;
-        let until = Time::now().saturating_add(lock.timeout);
+        let until = Time::after(lock.timeout);
         Ok(Redirects { cluster, slot, node, followed: 0, may_be_done: false, is_migrating: false, until })
     }
 
     /// The same for a command whose timeout includes the search.
     pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self, StoreError> {
-        let until = Time::now().saturating_add(lock.timeout);
+        let until = Time::after(lock.timeout);
         Ok(Redirects { until, ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await? })
     }
 
@@ -172,6 +172,6 @@ impl<'a> Redirects<'a> {
     }
 
     fn left(&self) -> Duration {
-        self.until.saturating_since(Time::now())
+        self.until.remaining()
     }
 }

@@ -25,8 +25,7 @@ pub(super) struct Request {
 
 impl Request {
     fn new(index: usize, lock: &Lock<'_>, attempt: Arc<Attempt>) -> Request {
-        let (key, owner, until) =
-            (lock.key.to_owned(), lock.owner.to_owned(), Time::now().saturating_add(lock.timeout));
+        let (key, owner, until) = (lock.key.to_owned(), lock.owner.to_owned(), Time::after(lock.timeout));
         let Lock { ttl, timeout, fenced, .. } = *lock;
         Request { index, key, owner, ttl, timeout, until, fenced, attempt, earlier: Vec::new() }
     }
@@ -51,7 +50,7 @@ impl Request {
 
     /// The lock as the server sees it, with what is left of its time.
     pub(super) fn lock(&self) -> Lock<'_> {
-        let timeout = self.timeout.min(self.until.saturating_since(Time::now()));
+        let timeout = self.timeout.min(self.until.remaining());
         let lock = Lock::new(&self.key, &self.attempt.token, self.ttl);
         Lock { owner: &self.owner, timeout, fenced: self.fenced, asked_at: self.attempt.asked_at, ..lock }
     }

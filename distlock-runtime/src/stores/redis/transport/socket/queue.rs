@@ -107,7 +107,7 @@ impl Queue {
     }
 
     fn is_paused(&self) -> bool {
-        self.refused_at.is_some_and(|time| Time::now().saturating_since(time) < PAUSE)
+        self.refused_at.is_some_and(|time| time.age() < PAUSE)
     }
 
     /// Moves the open batches to what is unsent.
