@@ -107,7 +107,7 @@ pub(crate) fn decoded(text: &str) -> Result<String, LockError> {
     text.map(String::from).map_err(|_| invalid("url", "a percent-encoded part of it isn't UTF-8"))
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) port: u16,

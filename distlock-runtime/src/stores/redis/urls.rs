@@ -10,7 +10,6 @@ use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 use tracing::warn;
 
 use self::query::{INSECURE, Query};
-use super::protocol::address::Address;
 use super::topology::redlock::MOST_SERVERS;
 use crate::LockError;
 use crate::error::invalid;
@@ -40,7 +39,7 @@ pub(super) enum Servers {
         primary: ConnectionInfo,
     },
     Cluster {
-        seeds: Vec<Address>,
+        seeds: Vec<Host>,
         like: ConnectionInfo,
     },
     Redlock(Vec<ConnectionInfo>),
@@ -95,10 +94,7 @@ pub(super) fn parse(text: &str) -> Result<Servers, LockError> {
         "cluster" if !matches!(path, "" | "/" | "/0") => {
             Err(invalid("url", "a cluster has no databases but 0, so there can't be a number behind the hosts"))
         }
-        "cluster" => {
-            let seeds = hosts.iter().map(|host| Address { host: host.name.clone(), port: host.port }).collect();
-            Ok(Servers::Cluster { seeds, like: first()? })
-        }
+        "cluster" => Ok(Servers::Cluster { like: first()?, seeds: hosts }),
         _ => quorum(hosts.iter().map(|host| server(host)).collect::<Result<_, _>>()?),
     }
 }

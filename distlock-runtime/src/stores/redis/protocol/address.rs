@@ -1,27 +1,20 @@
-//! The address of a server.
-
-use std::fmt;
+//! The address of a server, as other servers write it.
 
 use redis::{ConnectionAddr, ConnectionInfo, Value};
 
-/// The address of a server, as other servers write it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Address {
-    pub(crate) host: String,
-    pub(crate) port: u16,
-}
+use crate::stores::net::url::Host;
 
-impl Address {
+impl Host {
     /// Reads `host:port`. A host may have colons itself, and may be missing.
-    pub(crate) fn parse(text: &str) -> Option<Address> {
+    pub(crate) fn parse(text: &str) -> Option<Host> {
         let (host, port) = text.rsplit_once(':')?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        Some(Address { host: host.to_owned(), port: port.parse().ok()? })
+        Some(Host { name: host.to_owned(), port: port.parse().ok()? })
     }
 
     /// This address with the settings in `like`. The address in `like` doesn't matter.
     pub(crate) fn with_settings(&self, like: &ConnectionInfo) -> ConnectionInfo {
-        let Address { host, port } = self.clone();
+        let Host { name: host, port } = self.clone();
         let at = match like.addr().clone() {
             ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
                 ConnectionAddr::TcpTls { host, port, insecure, tls_params }
@@ -29,13 +22,6 @@ impl Address {
             _ => ConnectionAddr::Tcp(host, port),
         };
         like.clone().set_addr(at)
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Address { host, port } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
     }
 }
 
@@ -55,11 +41,11 @@ pub(crate) fn elements(value: &Value) -> &[Value] {
 
 #[cfg(test)]
 mod tests {
-    use super::Address;
+    use super::Host;
 
     #[test]
     fn hosts_may_be_names_addresses_of_both_kinds_or_missing() {
-        let read = |text| Address::parse(text).map(|address| (address.to_string(), address.host));
+        let read = |text| Host::parse(text).map(|address| (address.to_string(), address.name));
         assert_eq!(read("10.0.0.1:6379"), Some(("10.0.0.1:6379".to_owned(), "10.0.0.1".to_owned())));
         assert_eq!(read("2001:db8::1:6379"), Some(("[2001:db8::1]:6379".to_owned(), "2001:db8::1".to_owned())));
         assert_eq!(read("[::1]:6379"), Some(("[::1]:6379".to_owned(), "::1".to_owned())));

@@ -21,7 +21,7 @@ use crate::clock::Time;
 use crate::store::{Boxed, StoreError};
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::errors::explain_connect;
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
@@ -45,7 +45,7 @@ pub(crate) struct Service {
 /// The primary that was found last.
 #[derive(Clone)]
 struct Known {
-    address: Address,
+    address: Host,
     epoch: u64,
     since: Time,
 }
@@ -54,13 +54,13 @@ struct Known {
 #[derive(Clone)]
 pub(crate) struct Primary {
     service: Arc<Service>,
-    address: Address,
+    address: Host,
 }
 
 /// What came of a question.
 enum Answer {
     Sentinel(usize, Vote),
-    Server(Address, Result<Link, StoreError>),
+    Server(Host, Result<Link, StoreError>),
 }
 
 impl Service {
@@ -131,7 +131,7 @@ impl Service {
     }
 
     /// Connects to a server, and checks that it calls itself a primary.
-    async fn connect(&self, address: &Address, login: Option<&Credentials>) -> Result<Link, StoreError> {
+    async fn connect(&self, address: &Host, login: Option<&Credentials>) -> Result<Link, StoreError> {
         let text = address.to_string();
         let link = open(&address.with_settings(&self.primary), &self.dialer, login).await;
         let link = link.map_err(|error| explain_connect(error, &text))?;
@@ -144,7 +144,7 @@ impl Service {
         known.as_ref().map(|known| Predecessor { epoch: known.epoch, is_older: known.since < begin })
     }
 
-    fn remember(&self, address: &Address, epoch: u64, begin: Time) {
+    fn remember(&self, address: &Host, epoch: u64, begin: Time) {
         self.note_asked(begin);
         self.known.send_if_modified(|known| {
             let moved = known.as_ref().is_none_or(|known| known.address != *address);

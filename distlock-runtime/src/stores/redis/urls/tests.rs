@@ -14,7 +14,7 @@ fn read(url: &str) -> Result<String, LockError> {
         Servers::One(info) => one(&info),
         Servers::Service { name, sentinels, primary } => format!("{name}: {} by {}", one(&primary), all(&sentinels)),
         Servers::Cluster { seeds, like } => {
-            format!("{:?} {}", seeds.iter().map(Address::to_string).collect::<Vec<_>>(), one(&like))
+            format!("{:?} {}", seeds.iter().map(Host::to_string).collect::<Vec<_>>(), one(&like))
         }
         Servers::Redlock(servers) => all(&servers),
     })

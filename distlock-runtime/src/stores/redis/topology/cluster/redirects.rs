@@ -10,7 +10,7 @@ use redis::{ErrorKind, RedisError, ServerErrorKind};
 use super::topology::Cluster;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::errors::is_non_local;
 use crate::stores::redis::topology::part::slot;
 use crate::stores::redis::topology::server::Server;
@@ -38,9 +38,9 @@ pub(super) struct Redirects<'a> {
 /// What a node says about where to send a command.
 pub(super) enum Redirect {
     /// Another node has the slot now.
-    Moved(Address),
+    Moved(Host),
     /// The slot is being moved to another node, which may have the keys of the command already.
-    Ask(Address),
+    Ask(Host),
     /// The slot is being moved, and each of the two nodes has some keys of the command.
     TryAgain,
     /// No node has the slot, or the cluster has no majority.
@@ -50,7 +50,7 @@ pub(super) enum Redirect {
 impl Redirect {
     pub(super) fn of(error: &StoreError) -> Option<Redirect> {
         let error: &RedisError = error.source()?.downcast_ref()?;
-        let address = || error.redirect_node().and_then(|(address, _)| Address::parse(address));
+        let address = || error.redirect_node().and_then(|(address, _)| Host::parse(address));
         match error.kind() {
             ErrorKind::Server(ServerErrorKind::Moved) => address().map(Redirect::Moved),
             ErrorKind::Server(ServerErrorKind::Ask) => address().map(Redirect::Ask),
@@ -121,10 +121,10 @@ impl<'a> Redirects<'a> {
     }
 
     /// The address that a node names, if the other nodes know it, too. A node that has joined another cluster names nodes of that one.
-    async fn known(&self, mut address: Address) -> Option<Address> {
+    async fn known(&self, mut address: Host) -> Option<Host> {
         // A node that doesn't know its own address leaves it out. Then the address is the one that we have asked.
-        if address.host.is_empty() {
-            address.host = Address::parse(self.node.address()).map(|own| own.host).unwrap_or_default();
+        if address.name.is_empty() {
+            address.name = Host::parse(self.node.address()).map(|own| own.name).unwrap_or_default();
         }
         if self.cluster.knows(&address) {
             return Some(address);

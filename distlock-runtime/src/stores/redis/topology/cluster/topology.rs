@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::view::{Map, View, ids_of};
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 use crate::stores::redis::topology::server::Server;
 use crate::stores::redis::transport::connector::{Setup, Target};
 use crate::sync::RwLock;
@@ -32,7 +32,7 @@ const GONE: Duration = Duration::from_secs(60);
 
 /// A cluster, and what is known of it.
 pub(crate) struct Cluster {
-    seeds: Vec<Address>,
+    seeds: Vec<Host>,
     /// The settings of all connections. Its address doesn't matter.
     like: ConnectionInfo,
     setup: Setup,
@@ -49,11 +49,11 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct State {
     map: Map,
-    nodes: HashMap<Address, Node>,
+    nodes: HashMap<Host, Node>,
     /// The ids of the nodes. They tell this cluster from others.
     ids: BTreeSet<String>,
     /// The addresses of all nodes, also of those without slots.
-    addresses: HashSet<Address>,
+    addresses: HashSet<Host>,
 }
 
 struct Node {
@@ -64,13 +64,13 @@ struct Node {
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seeds: Vec<_> = self.seeds.iter().map(Address::to_string).collect();
+        let seeds: Vec<_> = self.seeds.iter().map(Host::to_string).collect();
         write!(f, "the cluster of {}", seeds.join(", "))
     }
 }
 
 impl Cluster {
-    pub(crate) fn new(seeds: Vec<Address>, like: ConnectionInfo, setup: Setup) -> Cluster {
+    pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Setup) -> Cluster {
         let (asked, asking, urgent, hurry) = Default::default();
         Cluster { seeds, like, setup, state: RwLock::new(State::default()), asked, asking, urgent, hurry }
     }
@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     /// Whether a node has this address, as far as it is known.
-    pub(super) fn knows(&self, address: &Address) -> bool {
+    pub(super) fn knows(&self, address: &Host) -> bool {
         self.state.read().addresses.contains(address)
     }
 
@@ -102,12 +102,12 @@ impl Cluster {
     }
 
     /// The node at an address that another node names.
-    pub(super) fn node_at(&self, address: &Address) -> Arc<Server> {
+    pub(super) fn node_at(&self, address: &Host) -> Arc<Server> {
         self.state.write().node(address, self)
     }
 
     /// Notes that another node has a slot now.
-    pub(super) fn move_slot(&self, slot: u16, address: &Address) -> Arc<Server> {
+    pub(super) fn move_slot(&self, slot: u16, address: &Host) -> Arc<Server> {
         let mut state = self.state.write();
         state.map.move_slot(slot, address);
         state.node(address, self)
@@ -168,7 +168,7 @@ pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Result<T, StoreError>
 }
 
 impl State {
-    fn node(&mut self, address: &Address, cluster: &Cluster) -> Arc<Server> {
+    fn node(&mut self, address: &Host, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
             let target = Target::Server(Arc::new(address.with_settings(&cluster.like)));
             Node { server: Arc::new(Server::new(target, &cluster.setup)), known: Time::now() }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use redis::Value;
 
-use crate::stores::redis::protocol::address::{Address, elements, text};
+use crate::stores::net::url::Host;
+use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::topology::part::SLOTS;
 
 /// What one node says.
@@ -13,7 +14,7 @@ use crate::stores::redis::topology::part::SLOTS;
 pub(super) struct View {
     pub(super) claims: Vec<Claim>,
     /// All nodes that it knows, also those without slots.
-    pub(super) nodes: Vec<Address>,
+    pub(super) nodes: Vec<Host>,
     /// Their ids.
     ids: BTreeSet<String>,
 }
@@ -21,7 +22,7 @@ pub(super) struct View {
 /// The slots that a node has, as another node says.
 #[derive(Clone)]
 pub(super) struct Claim {
-    pub(super) address: Address,
+    pub(super) address: Host,
     /// Each failover and each slot that is moved raises it. If two nodes claim a slot, the one with the higher epoch has it.
     pub(super) epoch: u64,
     /// Ranges, each with its first and its last slot.
@@ -32,7 +33,7 @@ impl View {
     /// Reads the answers of the node at `asked`. `CLUSTER NODES` answers with a line for each node: its id, its address, its flags, the id of
     /// its primary, two times of the last contact, its epoch, the state of its link, and its slots. `CLUSTER SLOTS` has the addresses that
     /// nodes want others to use (`cluster-preferred-endpoint-type`).
-    pub(super) fn read(text: &str, slots: &Value, asked: &Address) -> View {
+    pub(super) fn read(text: &str, slots: &Value, asked: &Host) -> View {
         let (mut view, preferred) = (View::default(), endpoints(slots));
         for line in text.lines() {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -44,8 +45,8 @@ impl View {
                 continue;
             }
             // A node that doesn't know its own address leaves it out.
-            if address.host.is_empty() {
-                address.host.clone_from(&asked.host);
+            if address.name.is_empty() {
+                address.name.clone_from(&asked.name);
             }
             view.nodes.push(address.clone());
             view.ids.insert((*id).to_owned());
@@ -61,20 +62,20 @@ impl View {
 }
 
 /// Reads the address in `ip:port@bus-port[,name]`.
-fn address(at: &str) -> Option<Address> {
-    Address::parse(at.split(['@', ',']).next()?)
+fn address(at: &str) -> Option<Host> {
+    Host::parse(at.split(['@', ',']).next()?)
 }
 
 /// The addresses in the answer to `CLUSTER SLOTS`, by the ids of the nodes. Each part of the answer has a first and a last slot, and then
 /// nodes with address, port and id. If an address is missing, it is the one that was asked.
-fn endpoints(slots: &Value) -> HashMap<String, Address> {
+fn endpoints(slots: &Value) -> HashMap<String, Host> {
     let mut endpoints = HashMap::default();
     for node in elements(slots).iter().flat_map(|part| elements(part).iter().skip(2)) {
         let [host, Value::Int(port), id, ..] = elements(node) else { continue };
         let host = text(host).unwrap_or_default();
         // A question mark means that the node should have a name, but has none.
         if let (Some(id), Ok(port), true) = (text(id), u16::try_from(*port), host != "?") {
-            endpoints.insert(id, Address { host, port });
+            endpoints.insert(id, Host { name: host, port });
         }
     }
     endpoints
@@ -112,7 +113,7 @@ pub(super) struct Map {
 
 #[derive(Clone)]
 struct Owner {
-    address: Arc<Address>,
+    address: Arc<Host>,
     epoch: u64,
 }
 
@@ -123,13 +124,13 @@ impl Default for Map {
 }
 
 impl Map {
-    pub(super) fn owner(&self, slot: u16) -> Option<&Address> {
+    pub(super) fn owner(&self, slot: u16) -> Option<&Host> {
         self.owners.get(usize::from(slot))?.as_ref().map(|owner| &*owner.address)
     }
 
     /// All nodes that have slots.
-    pub(super) fn owners(&self) -> Vec<&Address> {
-        let mut owners: Vec<&Address> = Vec::new();
+    pub(super) fn owners(&self) -> Vec<&Host> {
+        let mut owners: Vec<&Host> = Vec::new();
         for owner in self.owners.iter().flatten() {
             // Most slots of a node are neighbours, so the last node is usually the same.
             if owners.last() != Some(&&*owner.address) && !owners.contains(&&*owner.address) {
@@ -140,7 +141,7 @@ impl Map {
     }
 
     /// Notes what a node has said of one slot.
-    pub(super) fn move_slot(&mut self, slot: u16, address: &Address) {
+    pub(super) fn move_slot(&mut self, slot: u16, address: &Host) {
         if let Some(owner) = self.owners.get_mut(usize::from(slot)) {
             let epoch = owner.as_ref().map_or(0, |owner| owner.epoch);
             *owner = Some(Owner { address: Arc::new(address.clone()), epoch });
@@ -185,8 +186,8 @@ mod tests {
 e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f]
 ";
 
-    fn at(text: &str) -> Address {
-        Address::parse(text).unwrap()
+    fn at(text: &str) -> Host {
+        Host::parse(text).unwrap()
     }
 
     #[test]
@@ -252,7 +253,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     fn owners(map: &Map, slots: &[u16]) -> String {
-        slots.iter().map(|slot| map.owner(*slot).map_or("-", |owner| &owner.host)).collect()
+        slots.iter().map(|slot| map.owner(*slot).map_or("-", |owner| &owner.name)).collect()
     }
 
     #[test]

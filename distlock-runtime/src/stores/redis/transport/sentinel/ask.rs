@@ -6,7 +6,8 @@ use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 
 use super::election::Vote;
 use crate::store::StoreError;
-use crate::stores::redis::protocol::address::{Address, elements, text};
+use crate::stores::net::url::Host;
+use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
 use crate::stores::redis::transport::link::{Link, over};
@@ -58,9 +59,9 @@ pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), StoreEr
     }
 }
 
-fn address_in(answer: &Value) -> Option<Address> {
+fn address_in(answer: &Value) -> Option<Host> {
     let [host, port, ..] = elements(answer) else { return None };
-    Some(Address { host: text(host)?, port: text(port)?.parse().ok()? })
+    Some(Host { name: text(host)?, port: text(port)?.parse().ok()? })
 }
 
 /// The epoch of the failover. Zero if the answer doesn't name it, as that of a proxy that imitates a sentinel.

@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 
 use crate::store::StoreError;
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 
 /// What a sentinel says.
 #[derive(Clone)]
 pub(super) enum Vote {
     /// The primary, and the epoch of the failover that promoted it. A later failover has a higher epoch.
-    For(Address, u64),
+    For(Host, u64),
     /// It has never heard of the service.
     Unknown,
     Failed(StoreError),
@@ -32,7 +32,7 @@ pub(super) struct PrimaryElection<C> {
 
 /// A server that a sentinel names.
 struct Candidate<C> {
-    address: Address,
+    address: Host,
     support: Support,
     met: Met<C>,
 }
@@ -58,7 +58,7 @@ impl<C: Clone> PrimaryElection<C> {
     }
 
     /// Counts the vote of a sentinel. Returns the server that it names, if no other sentinel has named it.
-    pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Address> {
+    pub(super) fn vote(&mut self, sentinel: usize, vote: Vote) -> Option<Host> {
         *self.votes.get_mut(sentinel)? = Some(vote.clone());
         let Vote::For(address, epoch) = vote else { return None };
         let first = Reverse(sentinel);
@@ -76,7 +76,7 @@ impl<C: Clone> PrimaryElection<C> {
     }
 
     /// Notes what came of asking a server.
-    pub(super) fn met(&mut self, address: &Address, outcome: Result<C, StoreError>) {
+    pub(super) fn met(&mut self, address: &Host, outcome: Result<C, StoreError>) {
         if let Some(server) = self.servers.iter_mut().find(|server| server.address == *address) {
             server.met = outcome.map_or_else(Met::Not, Met::Primary);
         }
@@ -92,7 +92,7 @@ impl<C: Clone> PrimaryElection<C> {
     /// latest epoch counts, even if a single sentinel names it. A server with an earlier epoch needs a majority of the sentinels. Earlier
     /// means: than that of a server that can't be reached, or than that of the primary that was found before. A majority can name it if the
     /// sentinels were set up again.
-    pub(super) fn winner(&self, before: Option<&Predecessor>, is_over: bool) -> Option<(Address, u64, C)> {
+    pub(super) fn winner(&self, before: Option<&Predecessor>, is_over: bool) -> Option<(Host, u64, C)> {
         if !is_over && self.votes.iter().any(Option::is_none) {
             return None;
         }
@@ -154,7 +154,7 @@ mod tests {
         let before = before.map(|(epoch, is_older)| Predecessor { epoch, is_older });
         election(votes, primaries, silent)
             .winner(before.as_ref(), is_over)
-            .map_or("-".to_owned(), |(address, ..)| address.host)
+            .map_or("-".to_owned(), |(address, ..)| address.name)
     }
 
     fn election(votes: &str, primaries: &str, silent: &str) -> PrimaryElection<()> {
@@ -169,17 +169,17 @@ mod tests {
                 named => Vote::For(address(&named[..1]), named[1..].parse().unwrap()),
             };
             let Some(new) = election.vote(sentinel, vote) else { continue };
-            if primaries.contains(&new.host) {
+            if primaries.contains(&new.name) {
                 election.met(&new, Ok(()));
-            } else if !silent.contains(&new.host) {
+            } else if !silent.contains(&new.name) {
                 election.met(&new, Err(StoreError::transient("it is a replica")));
             }
         }
         election
     }
 
-    fn address(host: &str) -> Address {
-        Address { host: host.to_owned(), port: 6379 }
+    fn address(host: &str) -> Host {
+        Host { name: host.to_owned(), port: 6379 }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::election::Vote;
 use super::{Known, Primary, Service};
 use crate::clock::Time;
 use crate::stores::CredentialsProvider;
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 use crate::stores::redis::transport::link::Link;
 
 /// How often sentinels are asked. They notice a promotion within a second.
@@ -31,7 +31,7 @@ const SEARCH: Duration = Duration::from_secs(2);
 const SETTLED: Duration = Duration::from_secs(5);
 
 /// A sentinel's place in the list, and the server and epoch that it names.
-type Naming = (usize, Address, u64);
+type Naming = (usize, Host, u64);
 
 impl Primary {
     /// Whether new commands may go there.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{Cluster, gather};
 use crate::clock::Time;
 use crate::store::StoreError;
-use crate::stores::redis::protocol::address::Address;
+use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::topology::cluster::view::{View, of_one_cluster};
 use crate::stores::redis::topology::server::Server;
@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     /// Returns up to `most` nodes, in random order.
-    fn some_nodes(&self, most: usize) -> Vec<(Address, Arc<Server>)> {
+    fn some_nodes(&self, most: usize) -> Vec<(Host, Arc<Server>)> {
         let mut nodes: Vec<_> =
             self.state.read().nodes.iter().map(|(address, node)| (address.clone(), node.server.clone())).collect();
         fastrand::shuffle(&mut nodes);
@@ -165,7 +165,7 @@ impl Cluster {
     }
 }
 
-async fn ask(nodes: Vec<(Address, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
+async fn ask(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>, Vec<StoreError>) {
     let mut questions = JoinSet::new();
     for (address, node) in nodes {
         questions.spawn(async move {
