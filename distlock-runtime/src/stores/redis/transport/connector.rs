@@ -15,6 +15,7 @@ use super::checks::Checks;
 use super::client::{is_tls, with_login};
 use super::connection::{Connection, Endpoint};
 use super::link::open;
+use super::login::Lent;
 use super::sentinel::{Primary, Service};
 use super::stream::{Dialer, Stream, connect};
 use crate::store::{Finding, StoreError};
@@ -208,15 +209,10 @@ impl Connector {
     }
 }
 
-async fn subscribe(stream: Stream, info: &ConnectionInfo, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
-    let settings = info.redis_settings();
+async fn subscribe(stream: Option<Stream>, info: &ConnectionInfo, endpoint: &Endpoint) -> Result<PubSub, RedisError> {
     let mut subscription = match stream {
-        Stream::Tcp(stream) => PubSub::new(settings, stream).await?,
-        #[cfg(unix)]
-        Stream::Unix(stream) => PubSub::new(settings, stream).await?,
-        #[cfg(feature = "tls")]
-        Stream::Tls(stream) => PubSub::new(settings, stream).await?,
-        Stream::OfTheCrate => Client::open(info.clone())?.get_async_pubsub().await?,
+        Some(stream) => PubSub::new(info.redis_settings(), Lent::new(stream)).await?,
+        None => Client::open(info.clone())?.get_async_pubsub().await?,
     };
     subscription.subscribe(endpoint.channel()).await?;
     Ok(subscription)

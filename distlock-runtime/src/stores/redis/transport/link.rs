@@ -42,38 +42,24 @@ pub(crate) async fn open(
 }
 
 /// Logs in.
-pub(super) async fn over(stream: Stream, info: &ConnectionInfo) -> Result<Link, RedisError> {
+pub(super) async fn over(stream: Option<Stream>, info: &ConnectionInfo) -> Result<Link, RedisError> {
     let settings = info.redis_settings();
     let broken = Arc::new(AtomicBool::new(false));
-    let transport = match stream {
-        Stream::Tcp(stream) => {
-            let (reader, writer) = log_in(stream, settings).await?.into_split();
-            Transport::Socket(Socket::new(reader, writer, broken.clone()))
+    let transport = if let Some(stream) = stream {
+        Transport::Socket(Socket::new(log_in(stream, settings).await?, broken.clone()))
+    } else {
+        let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        if settings.protocol().supports_resp3() {
+            // With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.
+            let broken = broken.clone();
+            config = config.set_push_sender(move |push: PushInfo| {
+                if push.kind == PushKind::Disconnection {
+                    broken.store(true, Ordering::Release);
+                }
+                Ok::<_, SendError>(())
+            });
         }
-        #[cfg(unix)]
-        Stream::Unix(stream) => {
-            let (reader, writer) = log_in(stream, settings).await?.into_split();
-            Transport::Socket(Socket::new(reader, writer, broken.clone()))
-        }
-        #[cfg(feature = "tls")]
-        Stream::Tls(stream) => {
-            let (reader, writer) = tokio::io::split(log_in(*stream, settings).await?);
-            Transport::Socket(Socket::new(reader, writer, broken.clone()))
-        }
-        Stream::OfTheCrate => {
-            let mut config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-            if settings.protocol().supports_resp3() {
-                // With RESP3, the `redis` crate reports the end of a connection by a push. So no command has to fail to find it out.
-                let broken = broken.clone();
-                config = config.set_push_sender(move |push: PushInfo| {
-                    if push.kind == PushKind::Disconnection {
-                        broken.store(true, Ordering::Release);
-                    }
-                    Ok::<_, SendError>(())
-                });
-            }
-            Transport::Tls(Client::open(info.clone())?.get_multiplexed_async_connection_with_config(&config).await?)
-        }
+        Transport::Tls(Client::open(info.clone())?.get_multiplexed_async_connection_with_config(&config).await?)
     };
     let mut link = Link { transport, broken, capabilities: Capabilities::OF_ANY_SERVER };
     // No user needs a right for `HELLO`. But only with RESP3 it's certain that the server knows it: a proxy may close the connection instead.

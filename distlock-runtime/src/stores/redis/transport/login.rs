@@ -9,39 +9,43 @@ use redis::aio::MultiplexedConnection;
 use redis::{RedisConnectionInfo, RedisError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::stream::Stream;
 use crate::sync::Mutex;
 
 /// Says who we are, and chooses protocol and database.
-pub(crate) async fn log_in<S>(stream: S, settings: &RedisConnectionInfo) -> Result<S, RedisError>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let lent = Lent(Arc::new(Mutex::new(stream)));
+pub(super) async fn log_in(stream: Stream, settings: &RedisConnectionInfo) -> Result<Stream, RedisError> {
+    let lent = Lent::new(stream);
     // The crate knows what to say. Nothing else goes over its connection.
     drop(MultiplexedConnection::new(settings, Lent(lent.0.clone())).await?);
     let stream = Arc::into_inner(lent.0).ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
     Ok(stream.into_inner())
 }
 
-/// A stream that comes back.
-struct Lent<S>(Arc<Mutex<S>>);
+/// A stream for the `redis` crate, which may come back.
+pub(super) struct Lent(Arc<Mutex<Stream>>);
 
-impl<S: AsyncRead + Unpin> AsyncRead for Lent<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.lock()).poll_read(cx, buffer)
+impl Lent {
+    pub(super) fn new(stream: Stream) -> Lent {
+        Lent(Arc::new(Mutex::new(stream)))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Lent<S> {
+impl AsyncRead for Lent {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().reader).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Lent {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0.lock()).poll_write(cx, bytes)
+        Pin::new(&mut self.0.lock().writer).poll_write(cx, bytes)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.lock()).poll_flush(cx)
+        Pin::new(&mut self.0.lock().writer).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.lock()).poll_shutdown(cx)
+        Pin::new(&mut self.0.lock().writer).poll_shutdown(cx)
     }
 }

@@ -21,6 +21,7 @@ use tokio::sync::oneshot::{self, error::RecvError};
 use tokio::task::JoinSet;
 
 use self::queue::Queue;
+use super::stream::Stream;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::replies::{End, parse};
 use crate::sync::{Mutex, MutexGuard};
@@ -69,14 +70,10 @@ struct Writer {
 
 impl Socket {
     /// Shares a socket. `broken` is set when the connection ends.
-    pub(crate) fn new(
-        reader: impl AsyncRead + Send + Unpin + 'static,
-        writer: impl AsyncWrite + Send + Unpin + 'static,
-        broken: Arc<AtomicBool>,
-    ) -> Socket {
+    pub(super) fn new(Stream { reader, writer }: Stream, broken: Arc<AtomicBool>) -> Socket {
         let state = State {
             queue: Queue::default(),
-            writer: Some(Writer { stream: Box::new(writer), bytes: Vec::new() }),
+            writer: Some(Writer { stream: writer, bytes: Vec::new() }),
             is_full: false,
             reader: Waker::noop().clone(),
             reader_writes: false,
@@ -210,8 +207,8 @@ impl Writer {
 }
 
 /// Reads answers and hands them out. It also writes what callers leave to it.
-struct Reader<S> {
-    stream: S,
+struct Reader {
+    stream: Box<dyn AsyncRead + Send + Unpin>,
     chunk: Box<[u8; CHUNK]>,
     /// What was read after the last complete answer.
     received: Vec<u8>,
@@ -222,7 +219,7 @@ struct Reader<S> {
     shared: Arc<Shared>,
 }
 
-impl<S: AsyncRead + Unpin> Future for Reader<S> {
+impl Future for Reader {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -240,7 +237,7 @@ impl<S: AsyncRead + Unpin> Future for Reader<S> {
     }
 }
 
-impl<S> Reader<S> {
+impl Reader {
     /// Writes what is unsent once all tasks have run that are ready. They may have more commands.
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
@@ -279,7 +276,7 @@ impl<S> Reader<S> {
 }
 
 /// The reader ends with the connection, or with its runtime.
-impl<S> Drop for Reader<S> {
+impl Drop for Reader {
     fn drop(&mut self) {
         self.shared.end();
     }

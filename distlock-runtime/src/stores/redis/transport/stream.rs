@@ -5,20 +5,25 @@ use std::time::Duration;
 
 use redis::io::tcp::socket2::SockRef;
 use redis::{ConnectionAddr, ConnectionInfo, RedisError};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use crate::stores::net::dial::dial;
 use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::errors::with_hint_at_start;
 
-pub(super) enum Stream {
-    Tcp(TcpStream),
-    #[cfg(unix)]
-    Unix(tokio::net::UnixStream),
-    #[cfg(feature = "tls")]
-    Tls(Box<tokio_rustls::client::TlsStream<TcpStream>>),
-    /// The `redis` crate has to connect, because only it knows the certificates: those of the application's client, or compiled-in roots.
-    OfTheCrate,
+/// The halves of an open connection.
+pub(super) struct Stream {
+    pub(super) reader: Box<dyn AsyncRead + Send + Unpin>,
+    pub(super) writer: Box<dyn AsyncWrite + Send + Unpin>,
+}
+
+impl Stream {
+    pub(super) fn new(
+        (reader, writer): (impl AsyncRead + Send + Unpin + 'static, impl AsyncWrite + Send + Unpin + 'static),
+    ) -> Stream {
+        Stream { reader: Box::new(reader), writer: Box::new(writer) }
+    }
 }
 
 #[derive(Clone)]
@@ -29,10 +34,13 @@ pub(crate) struct Dialer {
 }
 
 /// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
+///
+/// `greet` gets `None` if the `redis` crate has to connect, because only it knows the certificates: those of the application's client, or
+/// compiled-in roots.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
     dialer: &Dialer,
-    greet: impl Fn(Stream) -> F,
+    greet: impl Fn(Option<Stream>) -> F,
 ) -> Result<T, RedisError> {
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let greet = &greet;
@@ -41,10 +49,10 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) => (host, *port, Some(tls)),
         #[cfg(unix)]
         (ConnectionAddr::Unix(path), _) => {
-            let stream = Stream::Unix(tokio::net::UnixStream::connect(path).await?);
-            return greet(stream).await.map_err(with_hint);
+            let stream = Stream::new(tokio::net::UnixStream::connect(path).await?.into_split());
+            return greet(Some(stream)).await.map_err(with_hint);
         }
-        _ => return greet(Stream::OfTheCrate).await.map_err(with_hint),
+        _ => return greet(None).await.map_err(with_hint),
     };
     let greet_address = |tcp: TcpStream| async move {
         if let Some(keepalive) = info.tcp_settings().keepalive() {
@@ -52,7 +60,8 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         }
         #[cfg(target_os = "linux")]
         SockRef::from(&tcp).set_tcp_user_timeout(info.tcp_settings().user_timeout())?;
-        greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Stream::Tcp(tcp) }).await
+        greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Some(Stream::new(tcp.into_split())) })
+            .await
     };
     dial((host.as_str(), port), dialer.timeout, RedisError::from, greet_address).await.map_err(|errors| {
         // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
@@ -62,23 +71,23 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
 }
 
 #[cfg(feature = "tls")]
-async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Stream> {
+async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
     let has_own_roots = tls.certificates().roots.is_some();
     let (config, name) = match (tls.config(), host.to_owned().try_into()) {
         (Ok(config), Ok(name)) => (config, name),
         _ if has_own_roots => return Err(std::io::Error::other("TLS can't be set up for the name of this host")),
-        _ => return Ok(Stream::OfTheCrate),
+        _ => return Ok(None),
     };
     let unknown = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
     match tokio_rustls::TlsConnector::from(config).connect(name, tcp).await {
         Err(error) if !has_own_roots && error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&unknown) => {
-            Ok(Stream::OfTheCrate)
+            Ok(None)
         }
-        stream => Ok(Stream::Tls(Box::new(stream?))),
+        stream => Ok(Some(Stream::new(tokio::io::split(stream?)))),
     }
 }
 
 #[cfg(not(feature = "tls"))]
-fn secure(_: &Tls, _: &str, _: TcpStream) -> std::future::Ready<std::io::Result<Stream>> {
-    std::future::ready(Ok(Stream::OfTheCrate))
+fn secure(_: &Tls, _: &str, _: TcpStream) -> std::future::Ready<std::io::Result<Option<Stream>>> {
+    std::future::ready(Ok(None))
 }

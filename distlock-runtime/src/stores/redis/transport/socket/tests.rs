@@ -12,7 +12,7 @@ fn share(size: usize) -> (Socket, Arc<AtomicBool>, DuplexStream) {
     let (ours, server) = duplex(size);
     let (reader, writer) = tokio::io::split(ours);
     let broken = Arc::new(AtomicBool::new(false));
-    (Socket::new(reader, writer, broken.clone()), broken, server)
+    (Socket::new(Stream::new((reader, writer)), broken.clone()), broken, server)
 }
 
 fn ask(number: u64) -> Command {
@@ -127,7 +127,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     let (ours, mut server) = duplex(10_000);
     let (reader, stream) = tokio::io::split(ours);
     let other = Arc::new(Mutex::new(None));
-    let socket = Socket::new(reader, Busy { stream, other: other.clone() }, Arc::default());
+    let socket = Socket::new(Stream::new((reader, Busy { stream, other: other.clone() })), Arc::default());
     // So large that its caller would write it at once.
     let large = Command::new("ECHO").arg(&"x".repeat(2 * ENOUGH));
     let mut commands = Vec::new();
@@ -165,7 +165,7 @@ impl AsyncWrite for FailsLater {
 async fn a_command_that_can_not_be_written_ends_the_connection() {
     let (reader, _server) = duplex(64);
     let broken = Arc::new(AtomicBool::new(false));
-    let socket = Socket::new(reader, FailsLater(10), broken.clone());
+    let socket = Socket::new(Stream::new((reader, FailsLater(10))), broken.clone());
     for number in 0..3 {
         assert!(socket.send(&ask(number), PATIENT).await.unwrap_err().is_connection_dropped());
     }
