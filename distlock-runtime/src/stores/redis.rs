@@ -17,11 +17,9 @@ use self::topology::cluster::Cluster;
 use self::topology::redlock::Redlock;
 use self::topology::server::Server;
 use self::topology::store::RedisStore;
-use self::transport::checks::Checks;
-use self::transport::client::{configure, is_tls};
-use self::transport::connector::{Setup, Target};
+use self::transport::client::{Setup, configure, is_tls};
+use self::transport::connector::Target;
 use self::transport::sentinel::Service;
-use self::transport::stream::Dialer;
 pub(super) use self::urls::SCHEMES;
 use self::urls::Servers;
 use super::config::Setting::{self, ConnectTimeout, Credentials, PoolSize, Prefix, ReplicaAcks, SkipCheck};
@@ -31,6 +29,7 @@ use super::net::tls::{Tls, Trust};
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
+use crate::sync::Mutex;
 
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -44,8 +43,7 @@ pub(super) fn open_redlock(urls: &[String], config: &StoreConfig) -> Result<Arc<
 pub(super) fn open_client(own: &Client, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.certificates.none_for("a client of the `redis` crate has its own certificates")?;
     let info = configure(own.get_connection_info().clone(), &Certificates::default())?;
-    let dialer = Dialer { tls: None, timeout: config.connect_timeout() };
-    Ok(over_one(Target::Server(Arc::new(info)), Setup { dialer, ..setup(config)?.0 }))
+    Ok(over_one(Target::Server(Arc::new(info)), Arc::new(Setup { tls: None, ..setup(config)?.0 })))
 }
 
 fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -59,35 +57,34 @@ fn over(servers: Servers, config: &StoreConfig) -> Result<Arc<dyn Store>, LockEr
         config.certificates.none_for("the URL asks for no TLS; begin it with `rediss`")?;
     }
     let (setup, certificates) = setup(config)?;
+    let in_cluster = matches!(servers, Servers::Cluster { .. });
+    // In Redlock, a request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
+    let has_batches = !matches!(servers, Servers::Redlock(_));
+    let setup = Arc::new(Setup { has_batches, in_cluster, ..setup });
     let configure = |info| configure(info, &certificates);
     Ok(match servers {
         Servers::One(info) => over_one(Target::Server(Arc::new(configure(info)?)), setup),
         Servers::Service { name, sentinels, primary } => {
             let sentinels = sentinels.into_iter().map(configure).collect::<Result<_, _>>()?;
             let primary = configure(primary)?;
-            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.dialer.clone()))), setup)
+            over_one(Target::Service(Arc::new(Service::new(name, sentinels, primary, setup.clone()))), setup)
         }
         Servers::Cluster { seeds, like } => {
-            let identity = setup.identity.clone();
-            let like = configure(like)?;
-            let setup = Setup { in_cluster: true, ..setup };
-            Arc::new(RedisStore::new(Cluster::new(seeds, like, setup), identity))
+            Arc::new(RedisStore::new(Cluster::new(seeds, configure(like)?, setup.clone()), setup))
         }
         Servers::Redlock(_) if config.replica_acks > 0 => {
             return Err(invalid("replica_acks", "over several servers a majority of them is what confirms a lock"));
         }
         Servers::Redlock(servers) => {
-            // A request to a slow server outlives its caller. If a batch repeated it, it could follow its own release.
-            let setup = Setup { has_batches: false, ..setup };
             let server = |info| Ok(Server::new(Target::Server(Arc::new(configure(info)?)), &setup));
             let servers = servers.into_iter().map(server).collect::<Result<_, LockError>>()?;
-            Arc::new(Redlock::new(servers, setup.identity))
+            Arc::new(Redlock::new(servers, setup))
         }
     })
 }
 
-fn over_one(target: Target, setup: Setup) -> Arc<dyn Store> {
-    Arc::new(RedisStore::new(Server::new(target, &setup), setup.identity))
+fn over_one(target: Target, setup: Arc<Setup>) -> Arc<dyn Store> {
+    Arc::new(RedisStore::new(Server::new(target, &setup), setup))
 }
 
 /// Also returns the certificates, as their files have them now.
@@ -100,17 +97,15 @@ fn setup(config: &StoreConfig) -> Result<(Setup, Certificates), LockError> {
             "it must not contain braces, which mark the part of a name that decides on its slot",
         ));
     }
-    let tls = Arc::new(Tls::new(Trust::AuthorityAndName, &config.certificates, &[])?);
+    let tls = Tls::new(Trust::AuthorityAndName, &config.certificates, &[])?;
     let certificates = tls.certificates();
     let setup = Setup {
-        prefix,
-        dialer: Dialer { tls: Some(tls), timeout: config.connect_timeout() },
+        config: config.clone(),
+        tls: Some(tls),
         has_batches: true,
         in_cluster: false,
-        credentials: config.credentials.clone(),
-        replica_acks: config.replica_acks,
-        checks: Checks::new(config.skipped_checks.clone()),
-        identity: Arc::new(Identity::new()),
+        identity: Identity::new(prefix),
+        logged: Mutex::default(),
     };
     Ok((setup, certificates))
 }

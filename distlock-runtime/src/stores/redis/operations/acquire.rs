@@ -41,7 +41,7 @@ impl Connection {
 
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
     async fn set(&self, lock: &Lock<'_>) -> Result<Reply, StoreError> {
-        let name = self.endpoint.name(lock.key);
+        let name = self.identity().name_of(lock);
         let set = Command::new("SET").name(&name, "").value(lock).arg("NX").arg("PX").number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
             Ok(Answer::Okay) => Ok(Reply::Granted(Grant::default())),
@@ -101,10 +101,9 @@ impl Connection {
 
     async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
         let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
-        let names = self.names(locks);
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
-            let command = acquire_all(eval, &names, first, locks, &self.endpoint.identity);
+            let command = acquire_all(eval, first, locks, self.identity());
             if has_result { command } else { self.in_batch(command, &ACQUIRE_ALL, first, false) }
         };
         let answer = self.call(&ACQUIRE_ALL, command, timeout_of(locks)).await?;

@@ -9,7 +9,7 @@ use crate::clock::Time;
 use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
-use crate::stores::redis::protocol::errors::{explain_with, is_noscript};
+use crate::stores::redis::protocol::errors::is_noscript;
 use crate::stores::redis::protocol::scripts::{self, RELEASE, Script, Source};
 use crate::stores::redis::transport::connection::{Connection, left, since, timeout_of};
 
@@ -52,8 +52,8 @@ impl Connection {
         }
         let left = || left(timeout_of(locks), begin);
         let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
-            let (script, name) = (script(lock), self.endpoint.name(lock.key));
-            let command = script.command(eval(&script.source), &name, lock, &self.endpoint.identity);
+            let script = script(lock);
+            let command = script.command(eval(&script.source), lock, self.identity());
             self.in_batch(command, &script.source, lock, false)
         };
         let answers = async {
@@ -84,7 +84,7 @@ impl Connection {
 
     /// The number that a script has answered. If the name holds something that is no lock, this is 0.
     pub(crate) fn judge_one(&self, answer: Result<Value, RedisError>, script: &Script) -> Result<i64, StoreError> {
-        match answer.map_err(|error| self.explain_script(error, &script.source)) {
+        match answer.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
             Ok(value) => self.number(&value),
             Err(error) if error.is_foreign() => Ok(0),
             Err(error) => Err(error),
@@ -94,7 +94,7 @@ impl Connection {
     /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right, follows the slot in a cluster, and
     /// fails on a server that takes no writes.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
-        let command = |name| Command::new(name).name(&self.endpoint.name(lock.key), ":ping");
+        let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
         // Without scripts, our user needn't have the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts { command("PEXPIRE").number(1) } else { command("PTTL") };
         self.request(&ping, lock.timeout).await.map(drop)
@@ -102,13 +102,13 @@ impl Connection {
 
     /// Runs a command on the saved result of a lock.
     pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
-        let command = scripts::on_result(command, &self.endpoint.name(lock.key));
+        let command = scripts::on_result(command, lock, self.identity());
         self.request(&command, lock.timeout).await
     }
 
     /// Reads the saved result of a lock, whose length isn't known.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
-        let head = scripts::on_result("GETRANGE", &self.endpoint.name(lock.key)).number(0).number(SHORT_RESULT as u64);
+        let head = scripts::on_result("GETRANGE", lock, self.identity()).number(0).number(SHORT_RESULT as u64);
         match self.request(&head, lock.timeout).await? {
             Value::BulkString(head) if head.len() > SHORT_RESULT => self.download(lock, LONGEST_RESULT).await,
             whole => Ok(Some(self.text(&whole)?).filter(|result| !result.is_empty())),
@@ -124,10 +124,7 @@ impl Connection {
     }
 
     pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
-        let name = self.endpoint.name(lock.key);
-        let command = |eval| {
-            self.in_batch(script.command(eval, &name, lock, &self.endpoint.identity), &script.source, lock, true)
-        };
+        let command = |eval| self.in_batch(script.command(eval, lock, self.identity()), &script.source, lock, true);
         self.call(&script.source, command, lock.timeout).await
     }
 
@@ -145,7 +142,7 @@ impl Connection {
             let left = left(timeout, begin);
             answer = self.send(&command(script.by_text()), left).await;
         }
-        answer.map_err(|error| self.explain_script(error, script))
+        answer.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
     /// Lets the command of a script join a batch. That has keys of several slots.
@@ -157,12 +154,8 @@ impl Connection {
         is_only: bool,
     ) -> Command {
         let has_all_keys = self.link.capabilities.is_standalone && !self.has_slots.load(Ordering::Relaxed);
-        command.batch = batches::of(script, lock, is_only).filter(|_| has_all_keys && self.endpoint.has_batches);
+        command.batch = batches::of(script, lock, is_only).filter(|_| has_all_keys && self.endpoint.setup.has_batches);
         command
-    }
-
-    pub(crate) fn explain_script(&self, error: RedisError, script: &Source) -> StoreError {
-        explain_with(error, &self.endpoint.address, &self.endpoint.prefix, Some(script))
     }
 }
 

@@ -16,8 +16,7 @@ use crate::stores::wait::heartbeats::Refusals;
 impl Connection {
     /// Sends one command for all. If the keys may be in several slots, it pipelines one for each.
     pub(crate) async fn heartbeats(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
-        let command =
-            |eval, locks: &[Lock<'_>]| heartbeat(eval, &self.names(locks), locks, &self.endpoint.identity, extra);
+        let command = |eval, locks: &[Lock<'_>]| heartbeat(eval, locks, self.identity(), extra);
         if !self.has_slots.load(Ordering::Relaxed) {
             match self.call(&HEARTBEAT, |eval| command(eval, locks), timeout_of(locks)).await {
                 Err(error) if !error.is_transient() => self.has_slots.store(is_cross_slot(&error), Ordering::Relaxed),

@@ -52,7 +52,7 @@ impl Connection {
         cursor: u64,
         timeout: Duration,
     ) -> Result<(u64, Vec<String>), StoreError> {
-        let names = format!("{}{{", self.endpoint.prefix);
+        let names = format!("{}{{", self.identity().prefix);
         let (suffix, end) = suffix.map_or(("", "}"), |suffix| (suffix, "}:result"));
         let start = literal(&format!("{names}{}", encode_hash_tag(prefix)));
         let pattern = format!("{start}*{}{end}", literal(&encode_hash_tag(suffix)));

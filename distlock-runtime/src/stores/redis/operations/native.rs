@@ -14,7 +14,7 @@ use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 impl Connection {
     /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if others wait.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
-        let name = self.endpoint.name(lock.key);
+        let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
         {
@@ -30,7 +30,7 @@ impl Connection {
     /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are as we have set them.
     pub(crate) async fn renew_without_scripts(&self, locks: &[Lock<'_>], begin: Time) -> Vec<Result<i64, StoreError>> {
         let renew = |lock: &Lock<'_>| {
-            let set = Command::new("SET").name(&self.endpoint.name(lock.key), "").value(lock);
+            let set = Command::new("SET").name(&self.identity().name_of(lock), "").value(lock);
             set.arg("IFEQ").value(lock).arg("PX").number(millis(lock.ttl))
         };
         let renewals: Vec<_> = locks.iter().map(renew).collect();

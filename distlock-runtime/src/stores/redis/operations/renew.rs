@@ -18,7 +18,8 @@ impl Connection {
         if !self.link.capabilities.has_scripts {
             return self.renew_without_scripts(locks, begin).await;
         }
-        let is_exclusive = |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.in_cluster;
+        let is_exclusive =
+            |lock: &Lock<'_>| !lock.mode.is_shared() && lock.save.is_none() && !self.endpoint.setup.in_cluster;
         if locks.len() > 1 && locks.iter().all(is_exclusive) {
             return self.renew_together(locks, begin).await;
         }
@@ -35,7 +36,7 @@ impl Connection {
     }
 
     async fn renew_together(&self, locks: &[Lock<'_>], begin: Time) -> Answers {
-        let command = |eval| renew_all(eval, &self.names(locks), locks);
+        let command = |eval| renew_all(eval, locks, self.identity());
         let left = left(timeout_of(locks), begin);
         let answers = match self.call(&RENEW_ALL, command, left).await {
             Ok(lost) => self.renewed_except(&lost, locks.len()).ok_or_else(|| self.unexpected(&lost)),

@@ -65,8 +65,8 @@ impl Replicas {
         let begin = Time::now();
         // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
-            let (script, name) = (write(lock), connection.endpoint.name(lock.key));
-            (script, script.command(script.source.by_text(), &name, lock, &connection.endpoint.identity))
+            let script = write(lock);
+            (script, script.command(script.source.by_text(), lock, connection.identity()))
         });
         let place = connection.acks.join(renewals.collect());
         let (replicas, answer) = patience(timeout);

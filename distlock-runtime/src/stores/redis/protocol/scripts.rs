@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::command::Command;
 use super::identity::Identity;
-use super::value::Name;
 use crate::FencingToken;
 use crate::store::{Lock, LockMode, Save};
 
@@ -188,8 +187,8 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    pub(crate) fn command(&self, eval: Command, name: &Name<'_>, lock: &Lock<'_>, identity: &Identity) -> Command {
-        let has_result = (self.has_result)(lock);
+    pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
+        let (name, has_result) = (&identity.name_of(lock), (self.has_result)(lock));
         let mut command = eval.key_count(1 + self.helpers.len() + usize::from(has_result)).name(name, "");
         for helper in self.helpers {
             command = command.name(name, helper);
@@ -201,19 +200,13 @@ impl Script {
     }
 }
 
-/// Runs a command on the saved result of the lock with this name.
-pub(crate) fn on_result(command: &str, name: &Name<'_>) -> Command {
-    Command::new(command).name(name, RESULT)
+/// Runs a command on the saved result of a lock.
+pub(crate) fn on_result(command: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
+    Command::new(command).name(&identity.name_of(lock), RESULT)
 }
 
 /// Acquires several locks by `ACQUIRE_ALL`.
-pub(crate) fn acquire_all(
-    eval: Command,
-    names: &[Name<'_>],
-    first: &Lock<'_>,
-    locks: &[Lock<'_>],
-    identity: &Identity,
-) -> Command {
+pub(crate) fn acquire_all(eval: Command, first: &Lock<'_>, locks: &[Lock<'_>], identity: &Identity) -> Command {
     // While a cluster moves a slot, each further key may be on another node than the rest. So only those are named that are needed.
     let helpers = [
         (FENCE, first.fenced),
@@ -221,15 +214,15 @@ pub(crate) fn acquire_all(
         (QUEUE, first.mode.is_shared()),
     ];
     let helpers = || helpers.iter().filter_map(|(helper, needed)| needed.then_some(*helper));
-    let result = names.iter().zip(locks).find(|(_, lock)| lock.idempotent);
-    let mut command = eval.key_count(names.len() * (1 + helpers().count()) + usize::from(result.is_some()));
+    let result = locks.iter().find(|lock| lock.idempotent);
+    let mut command = eval.key_count(locks.len() * (1 + helpers().count()) + usize::from(result.is_some()));
     for helper in [""].into_iter().chain(helpers()) {
-        for name in names {
-            command = command.name(name, helper);
+        for lock in locks {
+            command = command.name(&identity.name_of(lock), helper);
         }
     }
-    if let Some((name, _)) = result {
-        command = command.name(name, RESULT);
+    if let Some(lock) = result {
+        command = command.name(&identity.name_of(lock), RESULT);
     }
     command = command.ttl_and_fence(first, identity).mode(first.mode);
     command = command.number(pause(first)).number(u64::from(result.is_some()));
@@ -237,36 +230,36 @@ pub(crate) fn acquire_all(
 }
 
 /// Renews several exclusive locks by `RENEW_ALL`.
-pub(crate) fn renew_all(eval: Command, names: &[Name<'_>], locks: &[Lock<'_>]) -> Command {
-    let command = names.iter().fold(eval.key_count(names.len()), |command, name| command.name(name, ""));
+pub(crate) fn renew_all(eval: Command, locks: &[Lock<'_>], identity: &Identity) -> Command {
+    let command = eval.keys(locks, "", identity);
     locks.iter().fold(command, |command, lock| command.value(lock).number(millis(lock.ttl)))
 }
 
 /// Keeps the places of waiters by `HEARTBEAT`.
-pub(crate) fn heartbeat(
-    eval: Command,
-    names: &[Name<'_>],
-    locks: &[Lock<'_>],
-    identity: &Identity,
-    extra: Duration,
-) -> Command {
-    let keys =
-        |command: Command, name| command.name(name, "").name(name, QUEUE).name(name, RESERVATION).name(name, RESULT);
-    let command = names.iter().fold(eval.key_count(4 * names.len()), keys);
+pub(crate) fn heartbeat(eval: Command, locks: &[Lock<'_>], identity: &Identity, extra: Duration) -> Command {
+    let keys = |command: Command, lock| {
+        let name = &identity.name_of(lock);
+        command.name(name, "").name(name, QUEUE).name(name, RESERVATION).name(name, RESULT)
+    };
+    let command = locks.iter().fold(eval.key_count(4 * locks.len()), keys);
     let command = command.arg(&identity.name).number(millis(SILENCE)).number(millis(extra.min(PATIENCE)));
     locks.iter().fold(command, |command, lock| command.value(lock).mode(lock.mode).number(u64::from(lock.idempotent)))
 }
 
 /// Raises the last fencing tokens of locks by `RAISE`.
-pub(crate) fn raise(eval: Command, names: &[Name<'_>], token: FencingToken) -> Command {
-    let command = names.iter().fold(eval.key_count(names.len()), |command, name| command.name(name, FENCE));
-    command.number(token.get())
+pub(crate) fn raise(eval: Command, locks: &[Lock<'_>], token: FencingToken, identity: &Identity) -> Command {
+    eval.keys(locks, FENCE, identity).number(token.get())
 }
 
 impl Command {
     /// Adds how many keys a script gets.
     fn key_count(self, keys: usize) -> Command {
         self.number(keys as u64)
+    }
+
+    /// Adds one key for each lock, and their number.
+    fn keys(self, locks: &[Lock<'_>], ending: &str, identity: &Identity) -> Command {
+        locks.iter().fold(self.key_count(locks.len()), |command, lock| command.name(&identity.name_of(lock), ending))
     }
 
     /// Adds how long a lock lasts, and which fencing token it needs.

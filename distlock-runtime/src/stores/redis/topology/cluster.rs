@@ -89,8 +89,6 @@ impl SendHeartbeats for Cluster {
 }
 
 impl Servers for Cluster {
-    const HAS_SLOTS: bool = true;
-
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
     /// other nodes, and the node may soon have a successor.
     async fn connect(&self) -> Result<(), StoreError> {

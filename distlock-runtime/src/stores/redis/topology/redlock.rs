@@ -33,8 +33,8 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal, Released, Renewed,
     Shard, Store, StoreError, Unsupported,
 };
-use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
+use crate::stores::redis::transport::client::Setup;
 
 /// For how long to wait for the other servers when a majority is connected.
 const GRACE: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ pub(crate) const MOST_SERVERS: usize = 64;
 pub(crate) struct Redlock {
     nodes: Vec<Arc<Node>>,
     placements: Placements,
-    identity: Arc<Identity>,
+    setup: Arc<Setup>,
 }
 
 impl fmt::Debug for Redlock {
@@ -134,7 +134,7 @@ impl Store for Redlock {
             };
             if let Ok(Acquired::Granted(grant)) = &outcome {
                 requests.iter().for_each(|request| request.attempt.succeeds());
-                self.identity.saw(grant.fencing_token);
+                self.setup.identity.saw(grant.fencing_token);
                 return outcome;
             }
             self.take_back(&requests, outcome.as_ref().is_err_and(|error| !error.is_transient())).await;
@@ -199,7 +199,7 @@ impl Store for Redlock {
             if !count.outcome(&self.nodes)? {
                 return Ok(None);
             }
-            self.raise(&requests, &minted).await.inspect(|token| self.identity.saw(*token))
+            self.raise(&requests, &minted).await.inspect(|token| self.setup.identity.saw(*token))
         })
     }
 
@@ -226,10 +226,10 @@ impl Store for Redlock {
 }
 
 impl Redlock {
-    pub(crate) fn new(servers: Vec<Server>, identity: Arc<Identity>) -> Redlock {
+    pub(crate) fn new(servers: Vec<Server>, setup: Arc<Setup>) -> Redlock {
         let placements = Placements::new(servers.len());
         let nodes = servers.into_iter().enumerate().map(|(place, server)| Arc::new(Node::new(place, server))).collect();
-        Redlock { nodes, placements, identity }
+        Redlock { nodes, placements, setup }
     }
 
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.

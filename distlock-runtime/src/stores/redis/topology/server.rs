@@ -21,8 +21,9 @@ use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
 use crate::stores::redis::protocol::scripts::{KEEP, MINT, RAISE, RELEASE, Script, raise, renewal};
 use crate::stores::redis::protocol::value::has_sign;
+use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::connection::{Connection, left, since, time_to_connect, timeout_of};
-use crate::stores::redis::transport::connector::{Connector, Setup, Target};
+use crate::stores::redis::transport::connector::{Connector, Target};
 use crate::stores::redis::transport::pool::Pool;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::waiters::Reply;
@@ -47,10 +48,9 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    pub(crate) fn new(target: Target, setup: &Setup) -> Server {
-        let connector = Connector::new(target, setup);
-        let replicas = (setup.replica_acks > 0)
-            .then(|| Arc::new(Replicas { count: setup.replica_acks, pool: Pool::new(connector.without_checks()) }));
+    pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
+        let (connector, count) = (Connector::new(target, setup.clone()), setup.config.replica_acks);
+        let replicas = (count > 0).then(|| Arc::new(Replicas { count, pool: Pool::new(connector.without_checks()) }));
         Server {
             pool: Pool::new(connector),
             is_checked: Arc::default(),
@@ -151,7 +151,7 @@ impl Server {
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
         let connection = self.connected().await?;
         let answer =
-            connection.call(&RAISE, |eval| raise(eval, &connection.names(locks), token), timeout_of(locks)).await?;
+            connection.call(&RAISE, |eval| raise(eval, locks, token, connection.identity()), timeout_of(locks)).await?;
         connection.number(&answer).map(|raised| raised == 1)
     }
 
@@ -262,9 +262,6 @@ fn renewed(answer: i64) -> Result<Renewed, StoreError> {
 
 /// What a `RedisStore` asks: one server, or the nodes of a cluster.
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
-    /// Whether it is known from the start that only the locks of one slot can be acquired in one step.
-    const HAS_SLOTS: bool = false;
-
     fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
@@ -316,7 +313,7 @@ impl Servers for Server {
     async fn connect(&self) -> Result<(), StoreError> {
         let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
-            self.pool.connector.setup.checks.check(&connection, self.connect_timeout()).await;
+            connection.check().await;
         }
         Ok(())
     }

@@ -21,8 +21,8 @@ use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::protocol::errors::is_cross_slot;
-use crate::stores::redis::protocol::identity::Identity;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS, Script};
+use crate::stores::redis::transport::client::Setup;
 use crate::stores::wait::waiters::{Reply, Waiters};
 
 /// A server answers this many pipelined acquisitions within some milliseconds.
@@ -31,7 +31,7 @@ pub(super) const MAX_IN_FLIGHT: usize = 256;
 /// Keeps locks in Redis.
 pub(crate) struct RedisStore<S> {
     servers: S,
-    identity: Arc<Identity>,
+    setup: Arc<Setup>,
     in_doubt: InDoubt,
     waiters: Waiters,
     /// A single endpoint may have shards behind it. Its first `CROSSSLOT` error shows that.
@@ -45,13 +45,13 @@ impl<S: Servers> fmt::Debug for RedisStore<S> {
 }
 
 impl<S: Servers> RedisStore<S> {
-    pub(crate) fn new(servers: S, identity: Arc<Identity>) -> RedisStore<S> {
+    pub(crate) fn new(servers: S, setup: Arc<Setup>) -> RedisStore<S> {
         RedisStore {
             servers,
-            identity,
             in_doubt: InDoubt::new(),
             waiters: Waiters::default(),
-            has_slots: S::HAS_SLOTS.into(),
+            has_slots: setup.in_cluster.into(),
+            setup,
         }
     }
 
@@ -85,7 +85,7 @@ impl<S: Servers> RedisStore<S> {
         let reply = self.servers.acquire(locks, ask, &mut request.over).await;
         request.ended(&reply);
         if let Ok(Reply::Granted(grant)) = &reply {
-            self.identity.saw(grant.fencing_token);
+            self.setup.identity.saw(grant.fencing_token);
         }
         reply
     }
@@ -228,7 +228,7 @@ impl<S: Servers> Store for RedisStore<S> {
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
         Box::pin(async move {
             let token = self.servers.ask_owner(&lock, |server, lock| Box::pin(server.mint(lock))).await?;
-            self.identity.saw(token);
+            self.setup.identity.saw(token);
             Ok(token)
         })
     }

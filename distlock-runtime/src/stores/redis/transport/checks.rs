@@ -1,9 +1,5 @@
 //! Checks of a server's settings. What they find is a warning in the log, and never keeps anybody from a lock.
 
-use std::collections::HashSet;
-use std::sync::Arc;
-use std::time::Duration;
-
 use redis::Value;
 use tracing::{debug, warn};
 
@@ -11,7 +7,6 @@ use super::connection::Connection;
 use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
-use crate::sync::Mutex;
 
 /// The oldest version on which locks work.
 const OLDEST: (u32, u32) = (6, 0);
@@ -23,29 +18,18 @@ const TESTED: (u32, u32) = (7, 0);
 const BY_INFO: [ServerCheck; 4] =
     [ServerCheck::Version, ServerCheck::Role, ServerCheck::Eviction, ServerCheck::Persistence];
 
-/// The checks of one store.
-pub(crate) struct Checks {
-    skipped: Vec<ServerCheck>,
-    /// What was logged already, about any server.
-    logged: Mutex<HashSet<String>>,
-}
-
-impl Checks {
-    pub(crate) fn new(skipped: Vec<ServerCheck>) -> Arc<Checks> {
-        Arc::new(Checks { skipped, logged: Mutex::default() })
-    }
-
-    /// Checks the server behind a connection.
-    pub(crate) async fn check(&self, connection: &Connection, timeout: Duration) {
-        let address = connection.address();
-        if !connection.link.capabilities.has_scripts {
+impl Connection {
+    /// Checks the server behind this connection.
+    pub(crate) async fn check(&self) {
+        let (address, config) = (self.address(), &self.endpoint.setup.config);
+        if !self.link.capabilities.has_scripts {
             let text = "this Valkey runs no scripts, so a call that has to wait fails; load its module for Lua";
-            self.warn(ServerCheck::Scripts, text, address);
+            self.warn(ServerCheck::Scripts, text);
         }
-        if BY_INFO.iter().all(|check| self.skipped.contains(check)) {
+        if BY_INFO.iter().all(|check| config.skipped_checks.contains(check)) {
             return;
         }
-        let info = match connection.send(&Command::new("INFO"), timeout).await {
+        let info = match self.send(&Command::new("INFO"), config.connect_timeout()).await {
             Ok(Value::BulkString(text)) => String::from_utf8_lossy(&text).into_owned(),
             Ok(Value::VerbatimString { text, .. }) => text,
             Ok(_) => {
@@ -54,13 +38,14 @@ impl Checks {
             Err(error) => return debug!(target: "distlock", address, %error, "the server was not inspected"),
         };
         for (check, finding) in Info(&info).problems() {
-            self.warn(check, &finding, address);
+            self.warn(check, &finding);
         }
     }
 
-    fn warn(&self, check: ServerCheck, finding: &str, address: &str) {
-        if !self.skipped.contains(&check) && self.logged.lock().insert(finding.to_owned()) {
-            warn!(target: "distlock", address, ?check, "{finding}");
+    fn warn(&self, check: ServerCheck, finding: &str) {
+        let setup = &self.endpoint.setup;
+        if !setup.config.skipped_checks.contains(&check) && setup.logged.lock().insert(finding.to_owned()) {
+            warn!(target: "distlock", address = self.address(), ?check, "{finding}");
         }
     }
 }

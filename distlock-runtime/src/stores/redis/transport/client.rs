@@ -1,10 +1,28 @@
 //! The settings that all connections have.
 
+use std::collections::HashSet;
+
 use redis::{ConnectionAddr, ConnectionInfo};
 
 use crate::LockError;
 use crate::stores::net::dial::keepalive;
-use crate::stores::{Certificates, Credentials};
+use crate::stores::net::tls::Tls;
+use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::{Certificates, Credentials, StoreConfig};
+use crate::sync::Mutex;
+
+/// What the servers of one store have in common.
+pub(crate) struct Setup {
+    pub(crate) config: StoreConfig,
+    /// `None` for a client of the application, which doesn't tell its certificates.
+    pub(crate) tls: Option<Tls>,
+    pub(crate) has_batches: bool,
+    /// Whether the servers are the nodes of a cluster.
+    pub(crate) in_cluster: bool,
+    pub(crate) identity: Identity,
+    /// What checks have logged already, about any server.
+    pub(crate) logged: Mutex<HashSet<String>>,
+}
 
 pub(crate) fn is_tls(info: &ConnectionInfo) -> bool {
     matches!(info.addr(), ConnectionAddr::TcpTls { .. })

@@ -9,17 +9,17 @@ use std::time::Duration;
 use redis::{RedisError, Value};
 
 use super::ack_batch::AckBatch;
+use super::client::Setup;
 use super::link::Link;
 use super::sentinel::Primary;
 use crate::clock::Time;
-use crate::key::encode_hash_tag;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 use crate::stores::downloads::Downloads;
 use crate::stores::net::reconnect::Usable;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::stores::redis::protocol::identity::Identity;
-use crate::stores::redis::protocol::value::Name;
+use crate::stores::redis::protocol::scripts::Source;
 
 /// For how long a connection may leave commands unanswered before new commands go over another one. Commands with a shorter timeout don't
 /// wait for that, because their leases are short.
@@ -29,28 +29,18 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const DEMOTION_PATIENCE: Duration = Duration::from_millis(500);
 
 /// One server. All connections to it share this.
-#[derive(Clone)]
 pub(crate) struct Endpoint {
     /// Where the server is, without user and password.
     pub(crate) address: String,
-    pub(crate) prefix: String,
-    pub(crate) identity: Arc<Identity>,
     /// Set if sentinels have named the server as the primary.
     pub(crate) primary: Option<Primary>,
-    /// Whether the server is a node of a cluster.
-    pub(crate) in_cluster: bool,
-    pub(crate) has_batches: bool,
+    pub(crate) setup: Arc<Setup>,
 }
 
 impl Endpoint {
-    /// The lock's name on the server.
-    pub(crate) fn name<'a>(&'a self, key: &'a str) -> Name<'a> {
-        Name { prefix: &self.prefix, key: encode_hash_tag(key) }
-    }
-
-    /// The channel on which scripts notify the waiting callers of this store.
-    pub(crate) fn channel(&self) -> String {
-        format!("{}waiter:{}", self.prefix, self.identity.name)
+    /// Explains the error of a command, which may have run a `script`.
+    pub(crate) fn explain(&self, error: RedisError, script: Option<&Source>) -> StoreError {
+        explain_with(error, &self.address, &self.setup.identity.prefix, script)
     }
 }
 
@@ -75,7 +65,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>) -> Connection {
         let (refuses_native, silent_since, acks, downloads) = Default::default();
-        let (has_slots, opened) = (endpoint.in_cluster.into(), Time::now());
+        let (has_slots, opened) = (endpoint.setup.in_cluster.into(), Time::now());
         Connection { link, refuses_native, has_slots, silent_since, opened, endpoint, asking: false, acks, downloads }
     }
 
@@ -89,13 +79,13 @@ impl Connection {
         &self.endpoint.address
     }
 
-    pub(crate) fn names<'a>(&'a self, locks: &[Lock<'a>]) -> Vec<Name<'a>> {
-        locks.iter().map(|lock| self.endpoint.name(lock.key)).collect()
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.endpoint.setup.identity
     }
 
     /// Publishes an empty message, to find out whether scripts can notify waiting callers.
     pub(crate) async fn try_to_publish(&self, timeout: Duration) -> Result<(), StoreError> {
-        let publish = Command::new("PUBLISH").arg(&self.endpoint.channel()).arg("");
+        let publish = Command::new("PUBLISH").arg(&self.identity().channel()).arg("");
         self.request(&publish, timeout).await.map(drop)
     }
 
@@ -116,7 +106,7 @@ impl Connection {
     }
 
     pub(crate) fn explain(&self, error: RedisError) -> StoreError {
-        explain_with(error, &self.endpoint.address, &self.endpoint.prefix, None)
+        self.endpoint.explain(error, None)
     }
 
     pub(crate) fn unexpected(&self, answer: &Value) -> StoreError {

@@ -11,20 +11,18 @@ use redis::{Client, ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::checks::Checks;
-use super::client::{is_tls, with_login};
+use super::client::{Setup, is_tls, with_login};
 use super::connection::{Connection, Endpoint};
 use super::link::open;
 use super::login::Lent;
 use super::sentinel::{Primary, Service};
-use super::stream::{Dialer, Stream, connect};
+use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
+use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
-use crate::stores::redis::protocol::errors::{explain_connect, explain_with, not_connected_within};
-use crate::stores::redis::protocol::identity::Identity;
+use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
-use crate::stores::{Credentials, CredentialsProvider};
 
 /// What to connect to.
 #[derive(Clone)]
@@ -34,28 +32,11 @@ pub(crate) enum Target {
     Service(Arc<Service>),
 }
 
-/// What the servers of one store have in common.
-#[derive(Clone)]
-pub(crate) struct Setup {
-    pub(crate) prefix: String,
-    pub(crate) dialer: Dialer,
-    pub(crate) credentials: CredentialsProvider,
-    pub(crate) has_batches: bool,
-    /// Whether the servers are the nodes of a cluster.
-    pub(crate) in_cluster: bool,
-    /// How many replicas must confirm a lock.
-    pub(crate) replica_acks: u32,
-    /// It is shared, so that nothing is logged twice.
-    pub(crate) checks: Arc<Checks>,
-    pub(crate) identity: Arc<Identity>,
-}
-
 /// Opens connections.
 #[derive(Clone)]
 pub(crate) struct Connector {
     target: Target,
     pub(crate) endpoint: Arc<Endpoint>,
-    pub(crate) setup: Setup,
     /// Whether to check the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     has_checks: bool,
 }
@@ -63,20 +44,12 @@ pub(crate) struct Connector {
 pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
 
 impl Connector {
-    pub(crate) fn new(target: Target, setup: &Setup) -> Connector {
+    pub(crate) fn new(target: Target, setup: Arc<Setup>) -> Connector {
         let address = match &target {
             Target::Server(info) => describe(info),
             Target::Service(service) => service.describe(),
         };
-        let endpoint = Arc::new(Endpoint {
-            address,
-            prefix: setup.prefix.clone(),
-            identity: setup.identity.clone(),
-            primary: None,
-            in_cluster: setup.in_cluster,
-            has_batches: setup.has_batches,
-        });
-        Connector { target, endpoint, setup: setup.clone(), has_checks: true }
+        Connector { target, endpoint: Arc::new(Endpoint { address, primary: None, setup }), has_checks: true }
     }
 
     /// The same, for further connections to a server that is checked already.
@@ -85,7 +58,7 @@ impl Connector {
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
-        self.setup.dialer.timeout
+        self.endpoint.setup.config.connect_timeout()
     }
 
     /// Judges whether the connections are encrypted.
@@ -107,9 +80,9 @@ impl Connector {
 
     /// Looks out for failovers, for as long as it is polled. Connections to an old primary aren't usable any more.
     pub(crate) async fn watch(self) {
-        match self.target.clone() {
+        match self.target {
             Target::Server(_) => pending().await,
-            Target::Service(service) => service.watch(self.setup.credentials.clone()).await,
+            Target::Service(service) => service.watch().await,
         }
     }
 
@@ -122,7 +95,7 @@ impl Connector {
             tokio::time::sleep(self.pause()).await;
         }
         let last_try = Instant::now() + self.connect_timeout();
-        let login = self.setup.credentials.fetch(self.connect_timeout()).await?;
+        let login = self.endpoint.setup.config.credentials().await?;
         let mut stagger = Duration::from_millis(500);
         let mut tries = JoinSet::new();
         loop {
@@ -136,9 +109,8 @@ impl Connector {
             let connection = ended.and_then(Result::ok).ok_or_else(|| self.timed_out())??;
             if again && self.has_checks {
                 // Callers wait for the connection, so the check runs in the background.
-                let (checks, connection, time) =
-                    (self.setup.checks.clone(), connection.clone(), self.connect_timeout());
-                tokio::spawn(async move { checks.check(&connection, time).await });
+                let connection = connection.clone();
+                tokio::spawn(async move { connection.check().await });
             }
             return Ok(connection);
         }
@@ -163,7 +135,7 @@ impl Connector {
 
     async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>), StoreError> {
         let time = self.connect_timeout();
-        let login = self.setup.credentials.fetch(time).await?;
+        let login = self.endpoint.setup.config.credentials().await?;
         let (info, endpoint) = match &self.target {
             Target::Server(info) => (ConnectionInfo::clone(info), self.endpoint.clone()),
             Target::Service(service) => {
@@ -172,10 +144,10 @@ impl Connector {
             }
         };
         let info = with_login(&info, login.as_ref());
-        let opened = connect(&info, &self.setup.dialer, |stream| subscribe(stream, &info, &endpoint));
+        let opened = connect(&info, &endpoint.setup, |stream| subscribe(stream, &info, &endpoint));
         match handshake(time, opened).await {
             Some(Ok(subscription)) => Ok((subscription, endpoint)),
-            Some(Err(error)) => Err(explain_with(error, &endpoint.address, &endpoint.prefix, None).nothing_done()),
+            Some(Err(error)) => Err(endpoint.explain(error, None).nothing_done()),
             None => Err(not_connected_within(time, &endpoint.address)),
         }
     }
@@ -185,7 +157,7 @@ impl Connector {
     }
 
     fn endpoint_of(&self, primary: Primary) -> Arc<Endpoint> {
-        Arc::new(Endpoint { address: primary.describe(), primary: Some(primary), ..Endpoint::clone(&self.endpoint) })
+        Arc::new(Endpoint { address: primary.describe(), primary: Some(primary), setup: self.endpoint.setup.clone() })
     }
 
     /// From 20 to 50 ms, but only a small part of a short connect timeout.
@@ -196,7 +168,7 @@ impl Connector {
     async fn open(&self, login: Option<&Credentials>) -> Outcome {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
-                let link = handshake(self.connect_timeout(), open(info, &self.setup.dialer, login)).await;
+                let link = handshake(self.connect_timeout(), open(info, &self.endpoint.setup, login)).await;
                 let link = link.ok_or_else(|| self.timed_out())?;
                 (link.map_err(|error| explain_connect(error, &self.endpoint.address))?, self.endpoint.clone())
             }
@@ -214,7 +186,7 @@ async fn subscribe(stream: Option<Stream>, info: &ConnectionInfo, endpoint: &End
         Some(stream) => PubSub::new(info.redis_settings(), Lent::new(stream)).await?,
         None => Client::open(info.clone())?.get_async_pubsub().await?,
     };
-    subscription.subscribe(endpoint.channel()).await?;
+    subscription.subscribe(endpoint.setup.identity.channel()).await?;
     Ok(subscription)
 }
 

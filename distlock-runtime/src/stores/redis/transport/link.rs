@@ -7,10 +7,10 @@ use std::time::Duration;
 use redis::aio::{MultiplexedConnection, SendError};
 use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
 
-use super::client::with_login;
+use super::client::{Setup, with_login};
 use super::login::log_in;
 use super::socket::Socket;
-use super::stream::{Dialer, Stream, connect};
+use super::stream::{Stream, connect};
 use crate::stores::Credentials;
 use crate::stores::redis::protocol::capabilities::Capabilities;
 use crate::stores::redis::protocol::command::Command;
@@ -34,11 +34,11 @@ enum Transport {
 /// Opens a connection. The caller sets the time limit.
 pub(crate) async fn open(
     info: &ConnectionInfo,
-    dialer: &Dialer,
+    setup: &Setup,
     login: Option<&Credentials>,
 ) -> Result<Link, RedisError> {
     let info = &with_login(info, login);
-    connect(info, dialer, |stream| over(stream, info)).await
+    connect(info, setup, |stream| over(stream, info)).await
 }
 
 /// Logs in.

@@ -15,8 +15,8 @@ use tokio::sync::watch as latest;
 use tokio::time::{Instant, timeout_at};
 
 use self::election::{Predecessor, PrimaryElection, Vote};
+use super::client::Setup;
 use super::link::{Link, open};
-use super::stream::Dialer;
 use crate::clock::Time;
 use crate::store::{Boxed, StoreError};
 use crate::stores::Credentials;
@@ -36,7 +36,7 @@ pub(crate) struct Service {
     names: Vec<String>,
     /// The settings of connections to the primary.
     primary: ConnectionInfo,
-    dialer: Dialer,
+    setup: Arc<Setup>,
     known: latest::Sender<Option<Known>>,
     /// When sentinels were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -69,11 +69,11 @@ impl Service {
         name: String,
         sentinels: Vec<ConnectionInfo>,
         primary: ConnectionInfo,
-        dialer: Dialer,
+        setup: Arc<Setup>,
     ) -> Service {
         let names = sentinels.iter().map(|sentinel| sentinel.addr().to_string()).collect();
         let (known, asked) = (latest::Sender::default(), AtomicU64::new(0));
-        Service { name, sentinels, names, primary, dialer, known, asked }
+        Service { name, sentinels, names, primary, setup, known, asked }
     }
 
     /// Stands in messages while no address of a primary is known.
@@ -124,7 +124,7 @@ impl Service {
     }
 
     async fn ask(&self, sentinel: &ConnectionInfo) -> Vote {
-        match ask::ask(sentinel, &self.dialer, &self.name).await {
+        match ask::ask(sentinel, &self.setup, &self.name).await {
             Ok((vote, _)) => vote,
             Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
         }
@@ -133,7 +133,7 @@ impl Service {
     /// Connects to a server, and checks that it calls itself a primary.
     async fn connect(&self, address: &Host, login: Option<&Credentials>) -> Result<Link, StoreError> {
         let text = address.to_string();
-        let link = open(&address.with_settings(&self.primary), &self.dialer, login).await;
+        let link = open(&address.with_settings(&self.primary), &self.setup, login).await;
         let link = link.map_err(|error| explain_connect(error, &text))?;
         ask::check_role(&link, &text).await?;
         Ok(link)

@@ -1,13 +1,11 @@
 //! Connects to a server, for commands, for a subscription or for a sentinel.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use redis::io::tcp::socket2::SockRef;
 use redis::{ConnectionAddr, ConnectionInfo, RedisError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::client::Setup;
 use crate::stores::net::dial::dial;
 use crate::stores::net::tls::Tls;
 use crate::stores::redis::protocol::errors::with_hint_at_start;
@@ -26,25 +24,18 @@ impl Stream {
     }
 }
 
-#[derive(Clone)]
-pub(crate) struct Dialer {
-    /// `None` for a client of the application, which doesn't tell its certificates.
-    pub(crate) tls: Option<Arc<Tls>>,
-    pub(crate) timeout: Duration,
-}
-
 /// Returns what `greet` makes of the first stream that works. The caller sets the time limit.
 ///
 /// `greet` gets `None` if the `redis` crate has to connect, because only it knows the certificates: those of the application's client, or
 /// compiled-in roots.
 pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
     info: &ConnectionInfo,
-    dialer: &Dialer,
+    setup: &Setup,
     greet: impl Fn(Option<Stream>) -> F,
 ) -> Result<T, RedisError> {
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let greet = &greet;
-    let (host, port, tls) = match (info.addr(), dialer.tls.as_deref()) {
+    let (host, port, tls) = match (info.addr(), &setup.tls) {
         (ConnectionAddr::Tcp(host, port), _) => (host, *port, None),
         (ConnectionAddr::TcpTls { host, port, insecure: false, .. }, Some(tls)) => (host, *port, Some(tls)),
         #[cfg(unix)]
@@ -63,11 +54,13 @@ pub(super) async fn connect<T, F: Future<Output = Result<T, RedisError>>>(
         greet(if let Some(tls) = tls { secure(tls, host, tcp).await? } else { Some(Stream::new(tcp.into_split())) })
             .await
     };
-    dial((host.as_str(), port), dialer.timeout, RedisError::from, greet_address).await.map_err(|errors| {
-        // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
-        let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
-        with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
-    })
+    dial((host.as_str(), port), setup.config.connect_timeout(), RedisError::from, greet_address).await.map_err(
+        |errors| {
+            // An answer says more than an address that nobody listens at, such as the `::1` of `localhost`.
+            let error = errors.into_iter().min_by_key(|error| (error.is_connection_refusal(), error.is_io_error()));
+            with_hint(error.unwrap_or_else(|| std::io::Error::other("the host has no address").into()))
+        },
+    )
 }
 
 #[cfg(feature = "tls")]

@@ -18,7 +18,8 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::net::url::Host;
 use crate::stores::redis::topology::server::Server;
-use crate::stores::redis::transport::connector::{Setup, Target};
+use crate::stores::redis::transport::client::Setup;
+use crate::stores::redis::transport::connector::Target;
 use crate::sync::RwLock;
 
 /// If nodes haven't been asked for this long, the process was paused, and other nodes may have the slots by now.
@@ -35,7 +36,7 @@ pub(crate) struct Cluster {
     seeds: Vec<Host>,
     /// The settings of all connections. Its address doesn't matter.
     like: ConnectionInfo,
-    setup: Setup,
+    setup: Arc<Setup>,
     state: RwLock<State>,
     /// When the nodes were last asked, in nanoseconds.
     asked: AtomicU64,
@@ -70,13 +71,13 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Setup) -> Cluster {
+    pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
         let (asked, asking, urgent, hurry) = Default::default();
         Cluster { seeds, like, setup, state: RwLock::new(State::default()), asked, asking, urgent, hurry }
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
-        self.setup.dialer.timeout
+        self.setup.config.connect_timeout()
     }
 
     /// The node that has a slot, unless that is unknown or may be out of date.

@@ -10,16 +10,17 @@ use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
+use crate::stores::redis::transport::client::Setup;
 use crate::stores::redis::transport::link::{Link, over};
-use crate::stores::redis::transport::stream::{Dialer, connect};
+use crate::stores::redis::transport::stream::connect;
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(sentinel: &ConnectionInfo, dialer: &Dialer, service: &str) -> Result<(Vote, Link), RedisError> {
+pub(super) async fn ask(sentinel: &ConnectionInfo, setup: &Setup, service: &str) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
         let link = over(stream, sentinel).await?;
         Ok((question(&link, service).await?, link))
     };
-    connect(sentinel, dialer, greet).await
+    connect(sentinel, setup, greet).await
 }
 
 /// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a

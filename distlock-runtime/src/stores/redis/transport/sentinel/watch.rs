@@ -14,7 +14,6 @@ use super::ask;
 use super::election::Vote;
 use super::{Known, Primary, Service};
 use crate::clock::Time;
-use crate::stores::CredentialsProvider;
 use crate::stores::net::url::Host;
 use crate::stores::redis::transport::link::Link;
 
@@ -57,7 +56,7 @@ impl Primary {
 
 impl Service {
     /// Asks the sentinels again and again, for as long as it is polled. If there are several watchers, one of them asks.
-    pub(crate) async fn watch(self: Arc<Self>, credentials: CredentialsProvider) {
+    pub(crate) async fn watch(self: Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
         let mut settled: Option<(Vec<Naming>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
@@ -77,7 +76,7 @@ impl Service {
             }
             // Sentinels contradict what we know. Until a search has found the same primary again, it isn't confirmed. The search also
             // remembers a new one.
-            let Ok(login) = credentials.fetch(self.dialer.timeout).await else { continue };
+            let Ok(login) = self.setup.config.credentials().await else { continue };
             settled = match self.find(SEARCH, login.as_ref()).await {
                 Ok((primary, _)) if primary.address == known.address => Some((others, Instant::now())),
                 _ => None,
@@ -92,7 +91,7 @@ impl Service {
             questions.push(async move {
                 let (vote, link) = match connection.take() {
                     Some(link) => (timeout(PERIOD, ask::question(&link, &self.name)).await.ok()?.ok()?, link),
-                    None => timeout(PERIOD, ask::ask(sentinel, &self.dialer, &self.name)).await.ok()?.ok()?,
+                    None => timeout(PERIOD, ask::ask(sentinel, &self.setup, &self.name)).await.ok()?.ok()?,
                 };
                 *connection = Some(link);
                 let Vote::For(address, epoch) = vote else { return None };
