@@ -5,7 +5,6 @@ mod discovery;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use redis::ConnectionInfo;
@@ -38,8 +37,6 @@ pub(crate) struct Cluster {
     like: ConnectionInfo,
     setup: Arc<Setup>,
     state: RwLock<State>,
-    /// When the nodes were last asked, in nanoseconds.
-    asked: AtomicU64,
     /// Held by the caller that asks the nodes.
     asking: Mutex<()>,
     /// Held by a caller that timed out waiting for `asking`, so that only one of them asks the nodes.
@@ -55,6 +52,8 @@ struct State {
     ids: BTreeSet<String>,
     /// The addresses of all nodes, also of those without slots.
     addresses: HashSet<Host>,
+    /// When the nodes were last asked.
+    asked: Time,
 }
 
 struct Node {
@@ -72,8 +71,8 @@ impl fmt::Debug for Cluster {
 
 impl Cluster {
     pub(crate) fn new(seeds: Vec<Host>, like: ConnectionInfo, setup: Arc<Setup>) -> Cluster {
-        let (asked, asking, urgent, hurry) = Default::default();
-        Cluster { seeds, like, setup, state: RwLock::new(State::default()), asked, asking, urgent, hurry }
+        let (asking, urgent, hurry) = Default::default();
+        Cluster { seeds, like, setup, state: RwLock::new(State::default()), asking, urgent, hurry }
     }
 
     pub(super) fn connect_timeout(&self) -> Duration {
@@ -82,12 +81,12 @@ impl Cluster {
 
     /// The node that has a slot, unless that is unknown or may be out of date.
     pub(super) fn trusted_owner(&self, slot: u16) -> Option<Arc<Server>> {
-        if self.since_asked() >= OVERDUE { None } else { self.known_owner(slot) }
+        let state = self.state.read();
+        state.owner(slot).filter(|_| state.asked.age() < OVERDUE)
     }
 
     pub(super) fn known_owner(&self, slot: u16) -> Option<Arc<Server>> {
-        let state = self.state.read();
-        state.nodes.get(state.map.owner(slot)?).map(|node| node.server.clone())
+        self.state.read().owner(slot)
     }
 
     /// Whether a node has this address, as far as it is known.
@@ -119,13 +118,14 @@ impl Cluster {
         self.hurry.notify_one();
     }
 
-    /// Takes in what nodes have said, either about the same cluster as before or about a new one.
-    fn take(&self, views: &[View], is_new: bool) {
+    /// Takes in what nodes have said that were `asked` then, either about the same cluster as before or about a new one.
+    fn take(&self, views: &[View], is_new: bool, asked: Time) {
         let (now, mut state) = (Time::now(), self.state.write());
         if is_new {
             state.map = Map::default();
         }
         state.map.take(views);
+        state.asked = state.asked.max(asked);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.iter().cloned()).collect();
         for address in views.iter().flat_map(|view| view.claims.iter().map(|claim| &claim.address)) {
@@ -139,12 +139,8 @@ impl Cluster {
         state.nodes.retain(|_, node| now.saturating_since(node.known) < GONE);
     }
 
-    fn since_asked(&self) -> Duration {
-        Time::now().saturating_since(self.asked())
-    }
-
     fn asked(&self) -> Time {
-        Time::from_nanos(self.asked.load(Ordering::Relaxed))
+        self.state.read().asked
     }
 }
 
@@ -169,6 +165,10 @@ pub(super) async fn gather<T: 'static>(tries: &mut JoinSet<Result<T, StoreError>
 }
 
 impl State {
+    fn owner(&self, slot: u16) -> Option<Arc<Server>> {
+        self.nodes.get(self.map.owner(slot)?).map(|node| node.server.clone())
+    }
+
     fn node(&mut self, address: &Host, cluster: &Cluster) -> Arc<Server> {
         let node = self.nodes.entry(address.clone()).or_insert_with(|| {
             let target = Target::Server(Arc::new(address.with_settings(&cluster.like)));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::Value;
@@ -82,8 +81,8 @@ impl Cluster {
         loop {
             let hurried = timeout(PERIOD, self.hurry.notified()).await.is_ok();
             if hurried {
-                tokio::time::sleep(PAUSE.saturating_sub(self.since_asked())).await;
-            } else if self.since_asked() < PERIOD * 3 / 4 {
+                tokio::time::sleep(PAUSE.saturating_sub(self.asked().age())).await;
+            } else if self.asked().age() < PERIOD * 3 / 4 {
                 continue;
             }
             let most = if hurried { usize::MAX } else { SAMPLE };
@@ -133,8 +132,7 @@ impl Cluster {
                 return Err(self.explain(&views, &failures));
             }
         }
-        self.take(&views, is_new);
-        self.asked.fetch_max(begin.as_nanos(), Ordering::Relaxed);
+        self.take(&views, is_new, begin);
         Ok(())
     }
 
