@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use redis::Value;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -50,19 +51,12 @@ impl Cluster {
 
     /// The first node with slots that answers.
     pub(crate) async fn answering(&self) -> Result<Arc<Server>, StoreError> {
-        let mut answers = JoinSet::new();
-        for node in self.owners() {
-            answers.spawn(async move { node.cluster(PERIOD).await.map(|_| node) });
+        let owners = self.owners();
+        if owners.is_empty() {
+            return Err(StoreError::transient(format!("of {self:?}, no node is known to have slots")));
         }
-        let mut failure = StoreError::transient(format!("of {self:?}, no node is known to have slots"));
-        while let Some(answer) = answers.join_next().await {
-            match answer {
-                Ok(Ok(node)) => return Ok(node),
-                Ok(Err(error)) => failure = error,
-                Err(_) => {}
-            }
-        }
-        Err(failure)
+        let ask = |node: Arc<Server>| Box::pin(async move { node.cluster(PERIOD).await.map(|_| node) });
+        select_ok(owners.into_iter().map(ask)).await.map(|(node, _)| node)
     }
 
     /// Returns when a node has no slots any more, or doesn't answer.
