@@ -1,7 +1,7 @@
 //! The callers that wait for replicas over one connection. They ask together: a server answers the `WAIT`s of a connection one after the
 //! other, each after a round trip to the replicas. If each caller sent its own, many callers would run out of time.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::store::StoreError;
 use crate::stores::redis::protocol::command::Command;
@@ -14,7 +14,7 @@ pub(crate) struct AckBatch {
     /// The caller that has the turn asks for all callers in the batch. The others wait for the turn, and find their answers when they get
     /// it. So nobody depends on the caller that asks: if it is dropped, the next one asks for all again.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    waiting: Mutex<Vec<Arc<Asker>>>,
+    waiting: Mutex<Vec<Weak<Asker>>>,
 }
 
 /// The script that renews a lock, and the command.
@@ -28,22 +28,19 @@ pub(crate) struct Asker {
 
 pub(crate) type Confirmed = Result<(), StoreError>;
 
-/// A caller's place in a batch, until it is dropped.
-pub(crate) struct Place<'a> {
-    batch: &'a AckBatch,
-    asker: Arc<Asker>,
-}
-
 impl AckBatch {
-    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Place<'_> {
+    /// Adds a caller, until the result is dropped.
+    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<Asker> {
         let asker = Arc::new(Asker { renewals, answer: Mutex::default() });
-        self.waiting.lock().push(asker.clone());
-        Place { batch: self, asker }
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|other| other.strong_count() > 0);
+        waiting.push(Arc::downgrade(&asker));
+        asker
     }
 
-    /// All callers in the batch.
+    /// All callers in the batch. Drop them before the turn, since they stay in the batch until then.
     pub(crate) fn askers(&self) -> Vec<Arc<Asker>> {
-        self.waiting.lock().clone()
+        self.waiting.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -51,18 +48,9 @@ impl Asker {
     pub(crate) fn settle(&self, answer: Confirmed) {
         *self.answer.lock() = Some(answer);
     }
-}
 
-impl Place<'_> {
     /// The answer, if another caller has asked.
     pub(crate) fn answer(&self) -> Option<Confirmed> {
-        self.asker.answer.lock().take()
-    }
-}
-
-impl Drop for Place<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.batch.waiting.lock();
-        waiting.retain(|other| !Arc::ptr_eq(other, &self.asker));
+        self.answer.lock().take()
     }
 }
