@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{sleep, timeout};
 
 use super::Reply;
-use super::reconnect::{self, Reconnect, Usable};
+use super::reconnect::{Outcome, Reconnect, Usable};
 use super::target::Target;
 use crate::clock::Time;
 use crate::gauge::Gauge;
@@ -28,14 +28,12 @@ const DRAIN: Duration = Duration::from_secs(60);
 /// How often a retired connection looks whether it still has requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
-type Outcome<C> = reconnect::Outcome<Connection<C>>;
-
 pub(crate) struct Link<C> {
     attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
 /// An attempt to connect, which callers wait for.
-pub(crate) struct Attempt<C>(watch::Sender<Outcome<C>>);
+pub(crate) struct Attempt<C>(watch::Sender<Outcome<Connection<C>>>);
 
 pub(crate) struct Connection<C> {
     pub(crate) client: C,
@@ -68,7 +66,10 @@ impl<C> Link<C> {
     ///
     /// If it fails, nothing was sent.
     pub(crate) async fn get(&self, begin: impl FnOnce(Attempt<C>)) -> Reply<Arc<Connection<C>>> {
-        let mut attempt = self.join(begin);
+        let (mut attempt, sender) = self.attempt.lock().join();
+        if let Some(sender) = sender {
+            begin(Attempt(sender));
+        }
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
             Ok(Some(Err(error))) => Err(error.clone()),
@@ -85,18 +86,6 @@ impl<C> Link<C> {
     ) -> Reply<Arc<Connection<C>>> {
         let late = |_| Err(StoreError::transient(format!("{target} could not be connected to within {time:?}")));
         timeout(time, self.get(begin)).await.unwrap_or_else(late)
-    }
-
-    fn join(&self, begin: impl FnOnce(Attempt<C>)) -> watch::Receiver<Outcome<C>> {
-        let mut latest = self.attempt.lock();
-        if let Some(attempt) = latest.current() {
-            return attempt;
-        }
-        let sender = latest.begin();
-        let attempt = sender.subscribe();
-        drop(latest);
-        begin(Attempt(sender));
-        attempt
     }
 }
 

@@ -43,11 +43,14 @@ impl<C: Usable> Reconnect<C> {
         })
     }
 
-    /// Begins another attempt, which the caller makes.
-    pub(crate) fn begin(&mut self) -> watch::Sender<Outcome<C>> {
+    /// Returns the current attempt. If there is none, this begins another and also returns its sender: the caller has to make it.
+    pub(crate) fn join(&mut self) -> (watch::Receiver<Outcome<C>>, Option<watch::Sender<Outcome<C>>>) {
+        if let Some(attempt) = self.current() {
+            return (attempt, None);
+        }
         let (sender, attempt) = watch::channel(None);
-        self.0 = Some(attempt);
-        sender
+        self.0 = Some(attempt.clone());
+        (attempt, Some(sender))
     }
 }
 

@@ -105,14 +105,12 @@ impl Pool {
         self.ensure_slot(runtime);
         let mut slots = self.slots.write();
         let slot = slots.iter_mut().find(|slot| slot.id == runtime.id())?;
-        if let Some(attempt) = slot.attempt.current() {
-            return Some(attempt);
-        }
-        let pool = self.clone();
         let again = slot.attempt.has_begun();
-        let outcome = slot.attempt.begin();
-        let attempt = outcome.subscribe();
-        runtime.spawn(async move { outcome.send_replace(Some(pool.connector.connect(again).await)) });
+        let (attempt, sender) = slot.attempt.join();
+        if let Some(sender) = sender {
+            let pool = self.clone();
+            runtime.spawn(async move { sender.send_replace(Some(pool.connector.connect(again).await)) });
+        }
         Some(attempt)
     }
 
