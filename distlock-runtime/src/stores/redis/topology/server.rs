@@ -216,16 +216,10 @@ impl Server {
 
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
         let connection = self.connected().await?;
-        let ready = match &self.replicas {
-            Some(replicas) => Some((replicas, replicas.connect(self.connect_timeout()).await?)),
-            None => None,
-        };
+        let Some(replicas) = &self.replicas else { return connection.result(lock).await };
+        let ready = replicas.connect(self.connect_timeout()).await?;
         let Some(saved) = connection.result(lock).await? else { return Ok(None) };
-        let confirmed = match ready {
-            Some((replicas, ready)) => self.confirm_result(replicas, &ready, lock).await?,
-            None => true,
-        };
-        Ok(confirmed.then_some(saved))
+        Ok(self.confirm_result(replicas, &ready, lock).await?.then_some(saved))
     }
 
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
