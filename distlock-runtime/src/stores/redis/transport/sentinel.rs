@@ -16,13 +16,12 @@ use tokio::time::{Instant, timeout_at};
 
 use self::election::{Predecessor, PrimaryElection, Vote};
 use super::client::Setup;
-use super::link::{Link, open};
+use super::link::Link;
 use crate::clock::Time;
 use crate::store::{Boxed, StoreError};
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
-use crate::stores::redis::protocol::errors::explain_connect;
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
 /// trips, and passes only if a sentinel is silent, or a server that a sentinel names.
@@ -109,7 +108,7 @@ impl Service {
                 Ok(Some(Some(Answer::Sentinel(sentinel, vote)))) => {
                     if let Some(address) = election.vote(sentinel, vote) {
                         questions.push(Box::pin(handshake(time, async move {
-                            Answer::Server(address.clone(), self.connect(&address, login).await)
+                            Answer::Server(address.clone(), ask::primary(self, &address, login).await)
                         })));
                     }
                 }
@@ -124,19 +123,10 @@ impl Service {
     }
 
     async fn ask(&self, sentinel: &ConnectionInfo) -> Vote {
-        match ask::ask(sentinel, &self.setup, &self.name).await {
+        match ask::ask(self, sentinel).await {
             Ok((vote, _)) => vote,
             Err(error) => Vote::Failed(ask::failure_of_sentinel(error, sentinel)),
         }
-    }
-
-    /// Connects to a server, and checks that it calls itself a primary.
-    async fn connect(&self, address: &Host, login: Option<&Credentials>) -> Result<Link, StoreError> {
-        let text = address.to_string();
-        let link = open(&address.with_settings(&self.primary), &self.setup, login).await;
-        let link = link.map_err(|error| explain_connect(error, &text))?;
-        ask::check_role(&link, &text).await?;
-        Ok(link)
     }
 
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {

@@ -4,23 +4,24 @@ use std::time::Duration;
 
 use redis::{ConnectionInfo, ErrorKind, RedisError, Value};
 
+use super::Service;
 use super::election::Vote;
 use crate::store::StoreError;
+use crate::stores::Credentials;
 use crate::stores::net::url::Host;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
-use crate::stores::redis::transport::client::Setup;
-use crate::stores::redis::transport::link::{Link, over};
+use crate::stores::redis::transport::link::{Link, open, over};
 use crate::stores::redis::transport::stream::connect;
 
 /// Asks a sentinel over a new connection, and also returns that. The caller sets the time limit.
-pub(super) async fn ask(sentinel: &ConnectionInfo, setup: &Setup, service: &str) -> Result<(Vote, Link), RedisError> {
+pub(super) async fn ask(service: &Service, sentinel: &ConnectionInfo) -> Result<(Vote, Link), RedisError> {
     let greet = |stream| async move {
         let link = over(stream, sentinel).await?;
-        Ok((question(&link, service).await?, link))
+        Ok((question(&link, &service.name).await?, link))
     };
-    connect(sentinel, setup, greet).await
+    connect(sentinel, &service.setup, greet).await
 }
 
 /// Asks for address and epoch together, so that both belong to the same failover. `SENTINEL MASTER` also names an address, but during a
@@ -45,13 +46,18 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
     explain_connect(error, &address)
 }
 
-/// Checks that a server calls itself a primary.
-pub(super) async fn check_role(link: &Link, address: &str) -> Result<(), StoreError> {
-    let answer = link.send(&Command::new("ROLE"), Duration::MAX).await;
-    let answer = answer.map_err(|error| explain_connect(error, address))?;
+/// Connects to a server, and checks that it calls itself a primary.
+pub(super) async fn primary(
+    service: &Service,
+    address: &Host,
+    login: Option<&Credentials>,
+) -> Result<Link, StoreError> {
+    let failed = |error| explain_connect(error, &address.to_string());
+    let link = open(&address.with_settings(&service.primary), &service.setup, login).await.map_err(failed)?;
+    let answer = link.send(&Command::new("ROLE"), Duration::MAX).await.map_err(failed)?;
     let role = elements(&answer).first().and_then(text);
     match role.as_deref() {
-        Some("master") => Ok(()),
+        Some("master") => Ok(link),
         Some("slave") => Err(StoreError::transient(format!("{address} is a replica"))),
         role => Err(StoreError::transient(format!(
             "{address} is no primary, but a {}",

@@ -91,7 +91,7 @@ impl Service {
             questions.push(async move {
                 let (vote, link) = match connection.take() {
                     Some(link) => (timeout(PERIOD, ask::question(&link, &self.name)).await.ok()?.ok()?, link),
-                    None => timeout(PERIOD, ask::ask(sentinel, &self.setup, &self.name)).await.ok()?.ok()?,
+                    None => timeout(PERIOD, ask::ask(self, sentinel)).await.ok()?.ok()?,
                 };
                 *connection = Some(link);
                 let Vote::For(address, epoch) = vote else { return None };
