@@ -55,19 +55,6 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Acquired, StoreError> {
-        let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
-        let reply = match locks {
-            [_] => self.ask(locks, ask).await?,
-            _ => Box::pin(self.acquire_several(locks, ask)).await?,
-        };
-        let mut acquired = Acquired::from(reply);
-        if let Acquired::Refused(refusal) = &mut acquired {
-            refusal.unsettled = refusal.unsettled || self.in_doubt.has(locks);
-        }
-        Ok(acquired)
-    }
-
     /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once more over a new one.
     async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
         match self.ask_once(locks, ask).await {
@@ -167,14 +154,6 @@ impl<S: Servers> RedisStore<S> {
         self.servers.ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock))).await
     }
 
-    async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
-        if self.in_doubt.has(locks) {
-            Box::pin(self.release_in_doubt(locks, answer)).await;
-        } else {
-            self.servers.release(locks, answer).await;
-        }
-    }
-
     async fn release_in_doubt(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let (mut certain, mut doubtful) = (Part::default(), Part::default());
         for (place, lock) in locks.iter().enumerate() {
@@ -207,7 +186,18 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(self.acquire(locks))
+        Box::pin(async move {
+            let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
+            let reply = match locks {
+                [_] => self.ask(locks, ask).await?,
+                _ => Box::pin(self.acquire_several(locks, ask)).await?,
+            };
+            let mut acquired = Acquired::from(reply);
+            if let Acquired::Refused(refusal) = &mut acquired {
+                refusal.unsettled = refusal.unsettled || self.in_doubt.has(locks);
+            }
+            Ok(acquired)
+        })
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
@@ -222,7 +212,13 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
-        Box::pin(self.release(locks, answer))
+        Box::pin(async move {
+            if self.in_doubt.has(locks) {
+                Box::pin(self.release_in_doubt(locks, answer)).await;
+            } else {
+                self.servers.release(locks, answer).await;
+            }
+        })
     }
 
     fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
