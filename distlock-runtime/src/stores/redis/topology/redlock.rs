@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use self::node::Node;
 use self::placement::Placements;
 use self::quorum::{Attempts, Count, Tally, Verdict};
-use self::request::Request;
+use self::request::{Request, by_lock};
 use self::round::{Ready, Round};
 use super::list::{about, list};
 use super::server::Server;
@@ -154,7 +154,7 @@ impl Store for Redlock {
             let locks: &Vec<_> =
                 &locks.iter().map(|lock| Lock { timeout: lock.timeout.min(lock.ttl / 4), ..*lock }).collect();
             let requests = Request::about(locks, |lock| self.placements.holding(lock));
-            let ask = |node, _| ask::renew(node, requests.clone(), locks.len());
+            let ask = |node, _| ask::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
             let mut extended: Vec<Lock<'_>> = Vec::new();
             let renewed = |index: usize, held: Result<bool, StoreError>| {
@@ -174,7 +174,7 @@ impl Store for Redlock {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
-            let ask = |node, _| ask::release(node, requests.clone(), locks.len());
+            let ask = |node, _| ask::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
             let released = |index: usize, held: Result<bool, StoreError>| {
                 let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
@@ -235,7 +235,7 @@ impl Redlock {
     /// Sends releases for a failed attempt, behind its requests. It waits for the answers only if nobody will ask again.
     async fn take_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         requests.iter().for_each(|request| request.attempt.close());
-        let ask = |node, _| ask::release(node, requests.clone(), 0);
+        let ask = |node, _| ask::release(node, requests.clone());
         let mut round =
             Round::with_all(&self.nodes, |node| may_stand(requests, node) && node.server.pool.is_ready(), ask);
         round.send().await;
@@ -284,7 +284,7 @@ impl Redlock {
         while !tally.is_over()
             && let Some((place, answers)) = round.next().await
         {
-            let decided = tally.add(place, answers);
+            let decided = tally.add(place, by_lock(locks, requests, answers));
             if tally.is_over() {
                 // If all servers have answered by now, a release is settled, and the watchdog needn't repeat it.
                 round.note_ready();

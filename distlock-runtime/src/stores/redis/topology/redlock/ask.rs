@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 
 use super::node::Node;
 use super::placement::{Attempt, Probe};
-use super::request::{Request, by_lock, locks_of, timeout_of};
+use super::request::{Request, locks_of, timeout_of};
 use super::round::Ready;
 use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
@@ -109,8 +109,8 @@ pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingTok
     answer
 }
 
-/// Frees those values that may stand on the server. Says for each lock whether it was held there.
-pub(super) async fn release(node: Arc<Node>, requests: Requests, locks: usize) -> Vec<Result<bool, StoreError>> {
+/// Frees those values that may stand on the server. Says for each request whether its value was held there.
+pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests
         .iter()
@@ -129,11 +129,11 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests, locks: usize) -
         }
         answer.map(|freed| freed == 1)
     });
-    by_lock(locks, &requests, answers)
+    answers.collect()
 }
 
-/// Starts the leases of all values again. Says for each lock whether the server still has it.
-pub(super) async fn renew(node: Arc<Node>, requests: Requests, locks: usize) -> Vec<Result<bool, StoreError>> {
+/// Starts the leases of all values again. Says for each request whether the server still has its value.
+pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<bool, StoreError>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(node.place)).collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;
@@ -150,5 +150,5 @@ pub(super) async fn renew(node: Arc<Node>, requests: Requests, locks: usize) -> 
         }
         answer.map(|renewed| renewed == Renewed::Extended)
     });
-    by_lock(locks, &requests, answers)
+    answers.collect()
 }
