@@ -13,7 +13,9 @@ use crate::stores::redis::transport::pool::Pool;
 /// How many scripts are in flight. A renewal on the same server waits for no more than these.
 const PIPELINE: usize = 64;
 
-struct Cursor {
+struct Cursor<'a> {
+    pattern: Pattern<'a>,
+    timeout: Duration,
     /// The last one is being scanned.
     servers: Vec<Arc<Pool>>,
     scan: u64,
@@ -34,26 +36,25 @@ pub(super) fn list<'a, F>(
 where
     F: Future<Output = Result<LockStatus, StoreError>> + Send + 'a,
 {
-    paged(Cursor { servers, scan: 0, spare, seen: HashSet::new() }, move |mut cursor| async move {
-        let keys = cursor.next_keys(Pattern { prefix, suffix: None }, timeout).await?;
+    let pattern = Pattern { prefix, suffix: None };
+    paged(Cursor { pattern, timeout, servers, scan: 0, spare, seen: HashSet::new() }, move |cursor| async move {
+        let (keys, next) = cursor.next_page().await?;
         let found = stream::iter(keys).map(status).buffer_unordered(PIPELINE);
         let locks = found.filter(|found| std::future::ready(!found.as_ref().is_err_and(StoreError::is_foreign)));
-        Ok((locks.try_collect().await?, (!cursor.servers.is_empty()).then_some(cursor)))
+        Ok((locks.try_collect().await?, next))
     })
 }
 
 pub(super) fn list_keys(servers: Vec<Arc<Pool>>, pattern: Pattern<'_>, timeout: Duration) -> Pages<'_, String> {
-    pages(Cursor { servers, scan: 0, spare: 0, seen: HashSet::new() }, move |mut cursor| async move {
-        let keys = cursor.next_keys(pattern, timeout).await?;
-        Ok((keys, (!cursor.servers.is_empty()).then_some(cursor)))
-    })
+    pages(Cursor { pattern, timeout, servers, scan: 0, spare: 0, seen: HashSet::new() }, Cursor::next_page)
 }
 
-impl Cursor {
-    async fn next_keys(&mut self, pattern: Pattern<'_>, timeout: Duration) -> Result<Vec<String>, StoreError> {
-        let Some(server) = self.servers.last() else { return Ok(Vec::new()) };
-        let scan =
-            async || server.get(server.connector.connect_timeout()).await?.scan(pattern, self.scan, timeout).await;
+impl Cursor<'_> {
+    async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>), StoreError> {
+        let Some(server) = self.servers.last() else { return Ok((Vec::new(), None)) };
+        let scan = async || {
+            server.get(server.connector.connect_timeout()).await?.scan(self.pattern, self.scan, self.timeout).await
+        };
         let found = match scan().await {
             Err(error) if error.is_interrupted() => scan().await,
             found => found,
@@ -70,7 +71,7 @@ impl Cursor {
             self.servers.pop();
         }
         keys.retain(|key| self.seen.insert(key.clone()));
-        Ok(keys)
+        Ok((keys, (!self.servers.is_empty()).then_some(self)))
     }
 }
 
