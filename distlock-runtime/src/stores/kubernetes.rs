@@ -11,9 +11,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use self::api::Api;
-use self::rights::Rights;
-use self::service::Kubernetes;
+use self::api::Kubernetes;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
 use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
@@ -43,7 +41,7 @@ struct Cluster {
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("Kubernetes", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
     let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
-    Ok(Arc::new(CoordinatedStore::new(Kubernetes(Api::new(cluster)?, Rights::default()))))
+    Ok(Arc::new(CoordinatedStore::new(Kubernetes::new(cluster)?)))
 }
 
 /// With an explicit server, nothing of the pod is used: its token must not reach another cluster.

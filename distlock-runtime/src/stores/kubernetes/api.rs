@@ -33,8 +33,10 @@ pub(super) const ROLE: &str = "a Role must grant `create` on `leases`, and `get`
 
 const THROTTLED: &str = "API Priority and Fairness, or a proxy, limits our requests";
 
-pub(super) struct Api {
+pub(super) struct Kubernetes {
     pub(super) cluster: Cluster,
+    /// The rules of our user, if the server has told them.
+    pub(super) rules: Mutex<Option<Vec<Value>>>,
     token: Mutex<Option<(String, Time)>>,
     link: Link<Client>,
     throttle: Throttle,
@@ -68,14 +70,15 @@ impl Call {
     }
 }
 
-impl Api {
-    pub(super) fn new(cluster: Cluster) -> Result<Api, LockError> {
+impl Kubernetes {
+    pub(super) fn new(cluster: Cluster) -> Result<Kubernetes, LockError> {
         let thread =
             IoThread::start("distlock-kubernetes").map_err(|error| LockError::no_thread("the store", &error))?;
-        Ok(Api { cluster, token: Mutex::default(), link: Link::new(), throttle: Throttle::default(), thread })
+        let (rules, token, throttle) = Default::default();
+        Ok(Kubernetes { cluster, rules, token, link: Link::new(), throttle, thread })
     }
 
-    pub(super) async fn connect(&self) -> Reply<()> {
+    pub(super) async fn open_link(&self) -> Reply<()> {
         self.link.get(|attempt| self.begin(attempt)).await.map(drop)
     }
 
@@ -91,7 +94,7 @@ impl Api {
     }
 
     /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the server's status when it ends, if there is one.
-    pub(super) async fn watch(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
+    pub(super) async fn watch_lease(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
         let connection = self.link.get(|attempt| self.begin(attempt)).await.ok()?;
         // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.

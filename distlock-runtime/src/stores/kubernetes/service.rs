@@ -11,9 +11,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::api::{Api, Call, Found};
+use super::api::{Call, Found, Kubernetes};
 use super::lease;
-use super::rights::Rights;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
@@ -28,8 +27,6 @@ const POLL: Duration = Duration::from_secs(2);
 /// After this many reads, a caller whose Role has no `watch` asks for one again.
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
-pub(super) struct Kubernetes(pub(super) Api, pub(super) Rights);
-
 impl Kubernetes {
     async fn create(&self, lease: &Value, time: Duration) -> Reply<Option<View>> {
         self.view("", Call::with_body(Method::POST, lease, time)).await
@@ -41,16 +38,15 @@ impl Kubernetes {
     }
 
     async fn view(&self, rest: &str, call: Call) -> Reply<Option<View>> {
-        self.0.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
+        self.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
     }
 
     fn key(&self, lock: &Lock<'_>) -> String {
-        format!("{}{}", self.0.cluster.prefix, lock.key)
+        format!("{}{}", self.cluster.prefix, lock.key)
     }
 
     async fn get(&self, lock: &Lock<'_>) -> Reply<Option<Found>> {
-        self.0
-            .call(&format!("/{}", lease::name(&self.key(lock))), Call::get(lock.timeout).of_holder(lock.is_of_holder))
+        self.call(&format!("/{}", lease::name(&self.key(lock))), Call::get(lock.timeout).of_holder(lock.is_of_holder))
             .await
     }
 
@@ -78,13 +74,13 @@ impl Kubernetes {
     async fn delete(&self, lease: &Value, time: Duration) -> Reply<bool> {
         let name = lease.pointer("/metadata/name").and_then(Value::as_str).unwrap_or("-");
         let call = Call::with_body(Method::DELETE, &lease::unchanged(&lease::version(lease)?), time);
-        Ok(self.0.call(&format!("/{name}"), call).await?.is_some())
+        Ok(self.call(&format!("/{name}"), call).await?.is_some())
     }
 
     async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Found>, Option<String>)> {
         let query =
             format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
-        let Some(Found { object, date }) = self.0.call(&query, Call::get(time)).await? else {
+        let Some(Found { object, date }) = self.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
         let items = object.get("items").and_then(Value::as_array).into_iter().flatten();
@@ -111,16 +107,15 @@ impl Service for Kubernetes {
     }
 
     async fn connect(&self) -> Reply<()> {
-        self.0.connect().await?;
-        self.ping(&Lock { timeout: self.0.cluster.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) })
-            .await?;
-        self.1.read(&self.0, None).await
+        self.open_link().await?;
+        self.ping(&Lock { timeout: self.cluster.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
+        self.read_rights(None).await
     }
 
     /// A dry run checks the namespace, the right to create and the server's own store.
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
         let lease = json!({ "metadata": { "name": "distlock-ping" } });
-        self.0.call("?dryRun=All", Call::with_body(Method::POST, &lease, lock.timeout)).await.map(drop)
+        self.call("?dryRun=All", Call::with_body(Method::POST, &lease, lock.timeout)).await.map(drop)
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
@@ -131,7 +126,7 @@ impl Service for Kubernetes {
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        self.1.check(&self.0, &lease::name(&self.key(lock))).await?;
+        self.check_rights(&lease::name(&self.key(lock))).await?;
         if !lock.asked_before
             && let Some(mut view) = self.create(&lease::created(&self.key(lock), entry), lock.timeout).await?
             && let Some(node) = view.nodes.pop()
@@ -167,7 +162,7 @@ impl Service for Kubernetes {
         } else {
             change(Method::PATCH, &lease::saving(lease::freed(&node.version), lock.save), lock, node)
         };
-        Ok(self.0.call(&format!("/{}", node.name), call).await?.is_some())
+        Ok(self.call(&format!("/{}", node.name), call).await?.is_some())
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
@@ -184,7 +179,7 @@ impl Service for Kubernetes {
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
-        let Some(Found { object, .. }) = self.0.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
+        let Some(Found { object, .. }) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
         let text = |path| object.pointer(path).and_then(Value::as_str);
@@ -206,7 +201,7 @@ impl Service for Kubernetes {
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|Found { object, date }| {
-            let key = lease::key(object)?.strip_prefix(&self.0.cluster.prefix)?.to_owned();
+            let key = lease::key(object)?.strip_prefix(&self.cluster.prefix)?.to_owned();
             Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
@@ -215,22 +210,22 @@ impl Service for Kubernetes {
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
         let (leases, next) = self.page("", cursor, time).await?;
         let saved = leases.iter().filter(|found| lease::result(&found.object, found.date).is_some());
-        let keys = saved.filter_map(|found| lease::key(&found.object)?.strip_prefix(&self.0.cluster.prefix));
+        let keys = saved.filter_map(|found| lease::key(&found.object)?.strip_prefix(&self.cluster.prefix));
         Ok((keys.map(str::to_owned).collect(), next))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
-        let version = match self.0.version(time).await {
+        let version = match self.version(time).await {
             Ok(version) => Finding::of_version("Kubernetes", &version, "1.25"),
             Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
         };
-        vec![version, self.0.cluster.target.transport()]
+        vec![version, self.cluster.target.transport()]
     }
 
     /// Without a watch, the caller reads at the interval of client-go.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let begin = Time::now();
-        let status = self.0.watch(&lease::name(&self.key(lock)), wakeup, lock.timeout).await;
+        let status = self.watch_lease(&lease::name(&self.key(lock)), wakeup, lock.timeout).await;
         let polls = if status == Some(StatusCode::FORBIDDEN) { POLLS_WITHOUT_RIGHT } else { 0 };
         for _ in 0..polls {
             sleep(POLL).await;
@@ -260,6 +255,6 @@ fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
 
 impl fmt::Debug for Kubernetes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, namespace {}", self.0.cluster.target, self.0.cluster.namespace)
+        write!(f, "{}, namespace {}", self.cluster.target, self.cluster.namespace)
     }
 }
