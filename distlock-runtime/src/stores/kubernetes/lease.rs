@@ -79,14 +79,19 @@ pub(super) fn without_result(version: &str) -> Value {
     json!({ "metadata": { "resourceVersion": version, "annotations": annotations } })
 }
 
+/// The string at a JSON pointer.
+pub(super) fn text<'a>(object: &'a Value, path: &str) -> Option<&'a str> {
+    object.pointer(path)?.as_str()
+}
+
 pub(super) fn expires(lease: &Value) -> Option<SystemTime> {
-    humantime::parse_rfc3339(lease.pointer("/metadata/annotations/distlock~1expires")?.as_str()?).ok()
+    humantime::parse_rfc3339(text(lease, "/metadata/annotations/distlock~1expires")?).ok()
 }
 
 /// A result has expired once both our clock and the server's say so.
 pub(super) fn result(lease: &Value, date: Option<SystemTime>) -> Option<&str> {
     let has_expired = expires(lease).zip(date).is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
-    lease.pointer("/metadata/annotations/distlock~1result")?.as_str().filter(|_| !has_expired)
+    text(lease, "/metadata/annotations/distlock~1result").filter(|_| !has_expired)
 }
 
 fn annotations(key: &str, entry: &Entry) -> Value {
@@ -112,14 +117,14 @@ fn identity(entry: &Entry) -> String {
 
 /// Kubernetes doesn't promise that this is a number of 64 bits.
 pub(super) fn version(lease: &Value) -> Reply<String> {
-    let version = lease.pointer("/metadata/resourceVersion").and_then(Value::as_str).filter(|text| !text.is_empty());
+    let version = text(lease, "/metadata/resourceVersion").filter(|text| !text.is_empty());
     let missing = || StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`");
     version.map(str::to_owned).ok_or_else(missing)
 }
 
 /// `date` is the server's time of the answer.
 pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
-    let text = |path| lease.pointer(path).and_then(Value::as_str).unwrap_or_default();
+    let text = |path| text(lease, path).unwrap_or_default();
     let number = |path| lease.pointer(path).and_then(Value::as_u64);
     let version = version(lease)?;
     let transitions = number("/spec/leaseTransitions").unwrap_or(0);
@@ -156,9 +161,8 @@ fn millis(time: &str) -> Option<u64> {
 
 /// Returns `None` if no key has this Lease.
 pub(super) fn key(lease: &Value) -> Option<&str> {
-    let text = |path| lease.pointer(path).and_then(Value::as_str);
-    let own = text("/metadata/name")?;
-    [text("/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
+    let own = text(lease, "/metadata/name")?;
+    [text(lease, "/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
 }
 
 /// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks, and trusts none alone. It counts from the

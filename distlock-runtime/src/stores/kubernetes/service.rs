@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::api::{Call, Found, Kubernetes};
-use super::lease;
+use super::lease::{self, text};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
@@ -72,7 +72,7 @@ impl Kubernetes {
     }
 
     async fn delete(&self, lease: &Value, time: Duration) -> Reply<bool> {
-        let name = lease.pointer("/metadata/name").and_then(Value::as_str).unwrap_or("-");
+        let name = text(lease, "/metadata/name").unwrap_or("-");
         let call = Call::with_body(Method::DELETE, &lease::unchanged(&lease::version(lease)?), time);
         Ok(self.call(&format!("/{name}"), call).await?.is_some())
     }
@@ -84,7 +84,7 @@ impl Kubernetes {
             return Ok((Vec::new(), None));
         };
         let items = object.get("items").and_then(Value::as_array).into_iter().flatten();
-        let next = object.pointer("/metadata/continue").and_then(Value::as_str).filter(|next| !next.is_empty());
+        let next = text(&object, "/metadata/continue").filter(|next| !next.is_empty());
         Ok((items.map(|item| Found { object: item.clone(), date }).collect(), next.map(str::to_owned)))
     }
 }
@@ -182,9 +182,8 @@ impl Service for Kubernetes {
         let Some(Found { object, .. }) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
-        let text = |path| object.pointer(path).and_then(Value::as_str);
-        let value = text("/metadata/annotations/distlock~1base").unwrap_or_default();
-        Stored::parse(value.as_bytes(), text("/metadata/annotations/distlock~1last"), lease::version(&object)?)
+        let value = text(&object, "/metadata/annotations/distlock~1base").unwrap_or_default();
+        Stored::parse(value.as_bytes(), text(&object, "/metadata/annotations/distlock~1last"), lease::version(&object)?)
             .map(Some)
     }
 
