@@ -9,6 +9,7 @@ use super::eval::too_few;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Boxed, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::address::elements;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_wrong_type;
@@ -30,7 +31,7 @@ pub(crate) enum Ask {
 
 impl Connection {
     /// Acquires all locks, or none.
-    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    pub(crate) async fn acquire(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         let may_set = ask == Ask::First || ask == Ask::Again && !self.link.capabilities.has_scripts;
         match locks {
             [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => self.set(lock).await,
@@ -40,7 +41,7 @@ impl Connection {
     }
 
     /// Acquires a lock by a plain `SET`, which costs as much as in hand-written code.
-    async fn set(&self, lock: &Lock<'_>) -> Result<Reply, StoreError> {
+    async fn set(&self, lock: &Lock<'_>) -> Outcome<Reply> {
         let name = self.identity().name_of(lock);
         let set = Command::new("SET").name(&name, "").value(lock).arg("NX").arg("PX").number(millis(lock.ttl));
         match self.send(&set, lock.timeout).await {
@@ -57,7 +58,7 @@ impl Connection {
 
     /// Asks who holds a lock that was refused. The holder may change between the two requests. Then the answer is old, which does no
     /// harm: it is for people, and for the pause before the next try.
-    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<Reply, StoreError> {
+    async fn ask_who_holds(&self, name: &Name<'_>, lock: &Lock<'_>) -> Outcome<Reply> {
         let begin = Time::now();
         // The value of another program may be megabytes long.
         let holder = Command::new("GETRANGE").name(name, "").number(0).number(399);
@@ -89,7 +90,7 @@ impl Connection {
         }
     }
 
-    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Result<Reply, StoreError> {
+    async fn acquire_by_script(&self, lock: &Lock<'_>, ask: Ask) -> Outcome<Reply> {
         let script = match ask {
             Ask::Wait => &WAIT,
             Ask::First | Ask::Again if lock.mode.is_shared() => &SHARE,
@@ -99,7 +100,7 @@ impl Connection {
         self.reply(&answer, from_ref(lock), ask).await
     }
 
-    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
+    async fn acquire_all(&self, locks: &[Lock<'_>]) -> Outcome<Reply> {
         let Some(first) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
         let has_result = locks.iter().any(|lock| lock.idempotent);
         let command = |eval| {
@@ -111,7 +112,7 @@ impl Connection {
     }
 
     /// Reads what a script answers that acquires locks.
-    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    async fn reply(&self, answer: &Answer, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         match elements(answer) {
             [] if *answer == Answer::Int(1) => Ok(Reply::Granted(Grant::default())),
             [Answer::Int(1), token, Answer::Int(others)] => {
@@ -142,7 +143,7 @@ impl Connection {
     }
 
     /// Reads the long result that a script has found. If it has expired since, this asks for the locks again.
-    fn replay<'a>(&'a self, locks: &'a [Lock<'a>], bytes: usize, ask: Ask) -> Boxed<'a, Result<Reply, StoreError>> {
+    fn replay<'a>(&'a self, locks: &'a [Lock<'a>], bytes: usize, ask: Ask) -> Boxed<'a, Outcome<Reply>> {
         Box::pin(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else { return too_few() };
             match self.download(lock, bytes).await? {
@@ -153,7 +154,7 @@ impl Connection {
     }
 
     /// Somebody else holds the lock at this place, or it is no lock.
-    fn refused(&self, holder: &str, remaining: &Answer, index: usize, is_first: bool) -> Result<Reply, StoreError> {
+    fn refused(&self, holder: &str, remaining: &Answer, index: usize, is_first: bool) -> Outcome<Reply> {
         let remaining = match remaining {
             Answer::Int(-1) if holder.is_empty() => {
                 return Err(StoreError::foreign("a value that is not a string").at(index));

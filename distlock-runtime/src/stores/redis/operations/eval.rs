@@ -7,6 +7,7 @@ use redis::{RedisError, Value};
 
 use crate::clock::Time;
 use crate::store::{LONGEST_RESULT, Lock, SHORT_RESULT, StoreError};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::batches;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_noscript;
@@ -15,7 +16,7 @@ use crate::stores::redis::transport::connection::{Connection, left, since, timeo
 
 impl Connection {
     /// Releases a lock behind all that was sent over this connection before.
-    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Outcome<i64> {
         self.link.close_batches();
         match &self.endpoint.primary {
             // Whatever is left there is lost.
@@ -27,13 +28,13 @@ impl Connection {
     }
 
     /// Releases a lock that others may wait for.
-    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Outcome<i64> {
         // Without scripts, nobody can wait.
         if self.link.capabilities.has_scripts { self.run(&RELEASE, lock).await } else { self.free_unwaited(lock).await }
     }
 
     /// Runs a script that answers with a number. If the name holds something that is no lock, the answer is 0.
-    pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<i64> {
         match self.ask(script, lock).await {
             Err(error) if error.is_foreign() => Ok(0),
             answer => self.number(&answer?),
@@ -46,7 +47,7 @@ impl Connection {
         script: impl Fn(&Lock<'_>) -> &'static Script,
         locks: &[Lock<'_>],
         begin: Time,
-    ) -> Vec<Result<i64, StoreError>> {
+    ) -> Vec<Outcome<i64>> {
         if let [lock] = locks {
             return vec![self.run(script(lock), &since(begin, lock)).await];
         }
@@ -83,7 +84,7 @@ impl Connection {
     }
 
     /// The number that a script has answered. If the name holds something that is no lock, this is 0.
-    pub(crate) fn judge_one(&self, answer: Result<Value, RedisError>, script: &Script) -> Result<i64, StoreError> {
+    pub(crate) fn judge_one(&self, answer: Result<Value, RedisError>, script: &Script) -> Outcome<i64> {
         match answer.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
             Ok(value) => self.number(&value),
             Err(error) if error.is_foreign() => Ok(0),
@@ -93,7 +94,7 @@ impl Connection {
 
     /// Sets the expiry of a key that never exists. Unlike `PING`, that needs no further ACL right, follows the slot in a cluster, and
     /// fails on a server that takes no writes.
-    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Outcome<()> {
         let command = |name| Command::new(name).name(&self.identity().name_of(lock), ":ping");
         // Without scripts, our user needn't have the right to `PEXPIRE`.
         let ping = if self.link.capabilities.has_scripts { command("PEXPIRE").number(1) } else { command("PTTL") };
@@ -101,13 +102,13 @@ impl Connection {
     }
 
     /// Runs a command on the saved result of a lock.
-    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Result<Value, StoreError> {
+    pub(crate) async fn on_result(&self, command: &str, lock: &Lock<'_>) -> Outcome<Value> {
         let command = scripts::on_result(command, lock, self.identity());
         self.request(&command, lock.timeout).await
     }
 
     /// Reads the saved result of a lock, whose length isn't known.
-    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
         let head = scripts::on_result("GETRANGE", lock, self.identity()).number(0).number(SHORT_RESULT as u64);
         match self.request(&head, lock.timeout).await? {
             Value::BulkString(head) if head.len() > SHORT_RESULT => self.download(lock, LONGEST_RESULT).await,
@@ -116,14 +117,14 @@ impl Connection {
     }
 
     /// Reads a long result of about this many bytes.
-    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>, StoreError> {
+    pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Outcome<Option<String>> {
         match self.downloads.run(bytes, lock.timeout, self.on_result("GET", lock)).await? {
             Value::Nil => Ok(None),
             result => self.text(&result).map(Some),
         }
     }
 
-    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value, StoreError> {
+    pub(crate) async fn ask(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<Value> {
         let command = |eval| self.in_batch(script.command(eval, lock, self.identity()), &script.source, lock, true);
         self.call(&script.source, command, lock.timeout).await
     }
@@ -135,7 +136,7 @@ impl Connection {
         script: &Source,
         command: impl Fn(Command) -> Command,
         timeout: Duration,
-    ) -> Result<Value, StoreError> {
+    ) -> Outcome<Value> {
         let begin = Time::now();
         let mut answer = self.send(&command(script.by_hash()), timeout).await;
         if answer.as_ref().is_err_and(is_noscript) {
@@ -159,6 +160,6 @@ impl Connection {
     }
 }
 
-pub(crate) fn too_few<T>() -> Result<T, StoreError> {
+pub(crate) fn too_few<T>() -> Outcome<T> {
     Err(StoreError::unanswered("the server answered too few"))
 }

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use crate::clock::Time;
 use crate::store::{Lock, Released, StoreError};
 use crate::stores::notes::Notes;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::transport::connection::{Connection, since};
 use crate::stores::wait::waiters::Reply;
 
@@ -54,8 +55,8 @@ impl InDoubt {
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
-        release: impl Future<Output = Result<Released, StoreError>>,
-    ) -> Result<Released, StoreError> {
+        release: impl Future<Output = Outcome<Released>>,
+    ) -> Outcome<Released> {
         let begin = Time::now();
         // `release` ends before the old connections are asked. One of them might release the lock, and its answer might get lost. Then
         // `release` would find nothing, and the holder would get an error although it never lost its lock.
@@ -97,7 +98,7 @@ enum Explains {
 
 impl Request<'_> {
     /// Notes the end of the request. It stays in doubt if that was no answer.
-    pub(crate) fn ended(&mut self, reply: &Result<Reply, StoreError>) {
+    pub(crate) fn ended(&mut self, reply: &Outcome<Reply>) {
         if reply.as_ref().is_err_and(StoreError::is_unanswered) {
             return;
         }

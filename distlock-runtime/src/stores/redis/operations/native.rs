@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use redis::Value as Answer;
 
 use crate::clock::Time;
-use crate::store::{Lock, StoreError};
+use crate::store::Lock;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::is_refusal;
 use crate::stores::redis::protocol::scripts::{FREE_UNWAITED, millis};
@@ -13,7 +14,7 @@ use crate::stores::redis::transport::connection::{Connection, left, timeout_of};
 
 impl Connection {
     /// Releases an exclusive lock that nobody waits for. The answer is 0 if it isn't ours, or if others wait.
-    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Outcome<i64> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
             && let Some(delete) = self.link.capabilities.delete(&name, lock)
@@ -28,7 +29,7 @@ impl Connection {
     }
 
     /// Renews exclusive locks on a server without scripts. Nobody can wait there, so the values are as we have set them.
-    pub(crate) async fn renew_without_scripts(&self, locks: &[Lock<'_>], begin: Time) -> Vec<Result<i64, StoreError>> {
+    pub(crate) async fn renew_without_scripts(&self, locks: &[Lock<'_>], begin: Time) -> Vec<Outcome<i64>> {
         let renew = |lock: &Lock<'_>| {
             let set = Command::new("SET").name(&self.identity().name_of(lock), "").value(lock);
             set.arg("IFEQ").value(lock).arg("PX").number(millis(lock.ttl))

@@ -13,6 +13,7 @@ use redis::{RedisError, Value};
 
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::{Script, millis};
 use crate::stores::redis::transport::ack_batch::Renewal;
@@ -37,13 +38,13 @@ pub(crate) struct Ready {
 
 impl Replicas {
     /// Opens the connection over which replicas will be asked.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Ready, StoreError> {
+    pub(crate) async fn connect(&self, timeout: Duration) -> Outcome<Ready> {
         let connection = self.pool.get(timeout).await?;
         Ok(Ready { connection, sent: Time::now() })
     }
 
     /// Returns once enough replicas have what `write` writes again: the locks, or a saved result.
-    pub(crate) async fn confirm(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Result<(), StoreError> {
+    pub(crate) async fn confirm(&self, write: Write, ready: &Ready, locks: &[Lock<'_>]) -> Outcome<()> {
         let left = || left(timeout_of(locks), ready.sent);
         match self.ask(write, &ready.connection, locks, left()).await {
             // The server may have closed an idle connection.
@@ -55,13 +56,7 @@ impl Replicas {
         }
     }
 
-    async fn ask(
-        &self,
-        write: Write,
-        connection: &Connection,
-        locks: &[Lock<'_>],
-        timeout: Duration,
-    ) -> Result<(), StoreError> {
+    async fn ask(&self, write: Write, connection: &Connection, locks: &[Lock<'_>], timeout: Duration) -> Outcome<()> {
         let begin = Time::now();
         // Renewals go by their text. If the server didn't know a hash, WAIT would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
@@ -86,7 +81,7 @@ impl Replicas {
     /// written earlier over other connections. And the renewals show whether the locks are still held.
     ///
     /// If too few replicas confirm, only the caller that asks gets this answer. The others may have time left.
-    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Result<(), StoreError> {
+    async fn ask_for_all(&self, connection: &Connection, timeout: Duration) -> Outcome<()> {
         let (patience, timeout) = patience(timeout);
         let askers = connection.acks.askers();
         let renewals = askers.iter().flat_map(|asker| &asker.renewals).map(|(_, renewal)| renewal.clone());
@@ -131,7 +126,7 @@ fn are_held(
     connection: &Connection,
     renewals: &[Renewal],
     answers: &mut impl Iterator<Item = Result<Value, RedisError>>,
-) -> Result<(), StoreError> {
+) -> Outcome<()> {
     // All answers are taken, so that the next caller finds its own.
     let answers: Vec<_> = renewals.iter().zip(answers).collect();
     for ((script, _), renewed) in answers {

@@ -22,6 +22,7 @@ use super::part::{Part, slot};
 use super::server::{Server, Servers};
 use crate::FencingToken;
 use crate::store::{Answer, Boxed, Finding, Lock, Released, Renewed, StoreError};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::transport::connection::{Connection, time_to_connect};
 use crate::stores::redis::transport::pool::Pool;
@@ -38,13 +39,13 @@ impl Cluster {
         locks: &[Lock<'_>],
         answer: Answer<'_, T>,
         all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
-        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>>,
+        one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Outcome<T>>,
     ) {
         let parts = self.by_node(locks).into_iter().map(async |(node, part)| {
             let alone = match node {
                 Some(node) => {
                     let redirected = Mutex::new(Vec::new());
-                    let heard = |index, outcome: Result<T, StoreError>| {
+                    let heard = |index, outcome: Outcome<T>| {
                         if outcome.as_ref().is_err_and(StoreError::is_transient) {
                             self.hurry();
                         }
@@ -83,7 +84,7 @@ impl SendHeartbeats for Cluster {
     }
 
     /// A waiter whose slot has moved asks by itself, and follows the redirect.
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
         Redirects::begin(self, locks, self.connect_timeout()).await?.node().send(locks, extra).await
     }
 }
@@ -91,7 +92,7 @@ impl SendHeartbeats for Cluster {
 impl Servers for Cluster {
     /// Finds the nodes, and connects to those that have slots. If a node is down or frozen, this doesn't fail or wait for it: locks may be on
     /// other nodes, and the node may soon have a successor.
-    async fn connect(&self) -> Result<(), StoreError> {
+    async fn connect(&self) -> Outcome<()> {
         self.discover().await?;
         let mut tries = JoinSet::new();
         for node in self.owners() {
@@ -102,12 +103,7 @@ impl Servers for Cluster {
         failures.pop().filter(|_| connected.is_empty()).map_or(Ok(()), Err)
     }
 
-    async fn acquire(
-        &self,
-        locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply, StoreError> {
+    async fn acquire(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
         let mut redirects = Redirects::begin(self, locks, time_to_connect(locks, self.connect_timeout())).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
@@ -151,7 +147,7 @@ impl Servers for Cluster {
         }
     }
 
-    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
+    async fn release_one(&self, lock: &Lock<'_>) -> Outcome<Released> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
@@ -169,8 +165,8 @@ impl Servers for Cluster {
     async fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
-    ) -> Result<T, StoreError> {
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
+    ) -> Outcome<T> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
             match ask(redirects.node(), &redirects.in_time(lock)).await {
@@ -180,7 +176,7 @@ impl Servers for Cluster {
         }
     }
 
-    async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {
+    async fn pools(&self) -> Outcome<Vec<Arc<Pool>>> {
         self.discover().await?;
         Ok(self.owners().iter().map(|node| node.pool.clone()).collect())
     }
@@ -189,7 +185,7 @@ impl Servers for Cluster {
         Server::findings_of_all(&self.owners(), false, timeout).await
     }
 
-    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<()> {
         let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();

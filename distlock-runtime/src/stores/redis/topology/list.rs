@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::store::{Lock, LockStatus, Pages, StoreError, paged, pages};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::inspect::Pattern;
 use crate::stores::redis::transport::pool::Pool;
 
@@ -34,7 +35,7 @@ pub(super) fn list<'a, F>(
     status: impl Fn(String) -> F + Copy + Send + Sync + 'a,
 ) -> Pages<'a>
 where
-    F: Future<Output = Result<LockStatus, StoreError>> + Send + 'a,
+    F: Future<Output = Outcome<LockStatus>> + Send + 'a,
 {
     let pattern = Pattern { prefix, suffix: None };
     paged(Cursor { pattern, timeout, servers, scan: 0, spare, seen: HashSet::new() }, move |cursor| async move {
@@ -50,7 +51,7 @@ pub(super) fn list_keys(servers: Vec<Arc<Pool>>, pattern: Pattern<'_>, timeout: 
 }
 
 impl Cursor<'_> {
-    async fn next_page(mut self) -> Result<(Vec<String>, Option<Self>), StoreError> {
+    async fn next_page(mut self) -> Outcome<(Vec<String>, Option<Self>)> {
         let Some(server) = self.servers.last() else { return Ok((Vec::new(), None)) };
         let scan = async || {
             server.get(server.connector.connect_timeout()).await?.scan(self.pattern, self.scan, self.timeout).await

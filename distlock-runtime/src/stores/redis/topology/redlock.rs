@@ -33,6 +33,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Pages, Refusal, Released, Renewed,
     Shard, Store, StoreError, Unsupported,
 };
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::stores::redis::transport::client::Setup;
 
@@ -74,7 +75,7 @@ impl Store for Redlock {
     }
 
     /// Connects to all servers. A majority is enough. The others have a moment more, and join later if they come back.
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Boxed<'_, Outcome<()>> {
         Box::pin(async move {
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::connect(node));
             let mut count = Count::new(self.nodes.len());
@@ -94,7 +95,7 @@ impl Store for Redlock {
         Some(Shard::new(0, MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
         Box::pin(async move {
             let (mut pings, mut count) = (FuturesUnordered::new(), Count::new(self.nodes.len()));
             for node in &self.nodes {
@@ -111,7 +112,7 @@ impl Store for Redlock {
     }
 
     /// Acquires all locks on a majority of the servers. Each server grants all of them, or none.
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
         Box::pin(async move {
             let requests = Request::begin(&self.placements, locks);
             let ask = |node, ready| ask::acquire(node, requests.clone(), ready);
@@ -157,7 +158,7 @@ impl Store for Redlock {
             let ask = |node, _| ask::renew(node, requests.clone());
             let mut round = Round::with_all(&self.nodes, |node| may_stand(&requests, node), ask);
             let mut extended: Vec<Lock<'_>> = Vec::new();
-            let renewed = |index: usize, held: Result<bool, StoreError>| {
+            let renewed = |index: usize, held: Outcome<bool>| {
                 // One revoked copy is enough: `set_missing` may have written an unrevoked one just after the revocation.
                 if requests.iter().any(|request| request.index == index && request.attempt.is_revoked()) {
                     return answer(index, Err(StoreError::revoked()));
@@ -176,7 +177,7 @@ impl Store for Redlock {
             let requests = Request::about(locks, |lock| self.placements.close(lock));
             let ask = |node, _| ask::release(node, requests.clone());
             let mut round = Round::begin(&self.nodes, |node| may_stand(&requests, node), ask);
-            let released = |index: usize, held: Result<bool, StoreError>| {
+            let released = |index: usize, held: Outcome<bool>| {
                 let settled = locks.get(index).is_some_and(|lock| self.placements.is_settled(lock));
                 answer(index, held.map(|held| Released { held, settled }));
             };
@@ -185,7 +186,7 @@ impl Store for Redlock {
     }
 
     /// Issues a fencing token for a lock that a majority still has.
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
             let requests = Request::about(&[lock], |lock| self.placements.holding(lock));
             let mut round = Round::with_all(&self.nodes, |_| true, |node, _| ask::mint(node, requests.clone()));
@@ -203,7 +204,7 @@ impl Store for Redlock {
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
         Box::pin(async move { self.inspect(&STATUS, &lock).await })
     }
 
@@ -213,7 +214,7 @@ impl Store for Redlock {
         list(pools, (self.nodes.len() - 1) / 2, prefix, timeout, status)
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
         Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
     }
 
@@ -244,11 +245,7 @@ impl Redlock {
 
     /// Chooses the highest of the tokens that the servers have handed out, and lets a majority know it. Any later majority has one server in
     /// common with that. If the clock of a server is more than a day ahead, the others refuse its token. Then the next lower one counts.
-    async fn raise(
-        &self,
-        requests: &Arc<[Request]>,
-        minted: &BTreeSet<FencingToken>,
-    ) -> Result<Option<FencingToken>, StoreError> {
+    async fn raise(&self, requests: &Arc<[Request]>, minted: &BTreeSet<FencingToken>) -> Outcome<Option<FencingToken>> {
         for token in minted.iter().rev() {
             let mut count = Count::new(self.nodes.len());
             let mut round = Round::begin(&self.nodes, |_| true, |node, _| ask::raise(node, requests.clone(), *token));
@@ -270,11 +267,11 @@ impl Redlock {
         &self,
         requests: &[Request],
         locks: usize,
-        round: &mut Round<A, Vec<Result<bool, StoreError>>>,
-        mut answer: impl FnMut(usize, Result<bool, StoreError>),
+        round: &mut Round<A, Vec<Outcome<bool>>>,
+        mut answer: impl FnMut(usize, Outcome<bool>),
     ) where
         A: Fn(Arc<Node>, Ready) -> F,
-        F: Future<Output = Vec<Result<bool, StoreError>>> + Send + 'static,
+        F: Future<Output = Vec<Outcome<bool>>> + Send + 'static,
     {
         let mut tally = Tally::new(locks, self.nodes.len());
         for node in self.nodes.iter().filter(|node| !may_stand(requests, node)) {

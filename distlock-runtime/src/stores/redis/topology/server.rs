@@ -16,6 +16,7 @@ use self::release::released;
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::store::{Answer, Boxed, Finding, Lock, LockStatus, Released, Renewed, StoreError};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::eval::too_few;
 use crate::stores::redis::operations::replicas::{Ready, Replicas};
@@ -69,13 +70,13 @@ impl Server {
         &self.pool.connector.endpoint.address
     }
 
-    pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>, StoreError> {
+    pub(crate) async fn connection(&self, timeout: Duration) -> Outcome<Arc<Connection>> {
         let connection = self.pool.get(timeout).await?;
         Ok(if self.asking { Arc::new(connection.asking()) } else { connection })
     }
 
     /// The connection, for which this waits as long as connecting may take.
-    async fn connected(&self) -> Result<Arc<Connection>, StoreError> {
+    async fn connected(&self) -> Outcome<Arc<Connection>> {
         self.connection(self.connect_timeout()).await
     }
 
@@ -84,12 +85,7 @@ impl Server {
     }
 
     /// Acquires all locks, or none, whether replicas confirm them or not.
-    pub(crate) async fn ask(
-        &self,
-        locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply, StoreError> {
+    pub(crate) async fn ask(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
         let connection = self.connection(time_to_connect(locks, self.connect_timeout())).await?;
         *over = Some(connection.clone());
         connection.acquire(locks, ask).await
@@ -102,7 +98,7 @@ impl Server {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply, StoreError> {
+    ) -> Outcome<Reply> {
         // Both connections are opened first, so that this takes nothing of the time for an answer.
         let (begin, timeout) = (Time::now(), time_to_connect(locks, self.connect_timeout()));
         self.pool.get(timeout).await?;
@@ -133,7 +129,7 @@ impl Server {
     }
 
     /// Returns once enough replicas have a saved result that was just read. Says whether it's still there: its time may have ended since.
-    async fn confirm_result(&self, replicas: &Replicas, ready: &Ready, lock: &Lock<'_>) -> Result<bool, StoreError> {
+    async fn confirm_result(&self, replicas: &Replicas, ready: &Ready, lock: &Lock<'_>) -> Outcome<bool> {
         let unconfirmed = match replicas.confirm(|_| &KEEP, ready, from_ref(lock)).await {
             Ok(()) => return Ok(true),
             // The time for an answer is over.
@@ -148,7 +144,7 @@ impl Server {
 
     /// Raises the last fencing tokens of locks. Says whether the server accepts the token: it may be a day ahead of the server's clock at
     /// most.
-    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool, StoreError> {
+    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<bool> {
         let connection = self.connected().await?;
         let answer =
             connection.call(&RAISE, |eval| raise(eval, locks, token, connection.identity()), timeout_of(locks)).await?;
@@ -156,7 +152,7 @@ impl Server {
     }
 
     /// Runs a script for each lock that answers with a number.
-    pub(crate) async fn run_all(&self, script: &'static Script, locks: &[Lock<'_>]) -> Vec<Result<i64, StoreError>> {
+    pub(crate) async fn run_all(&self, script: &'static Script, locks: &[Lock<'_>]) -> Vec<Outcome<i64>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
@@ -166,7 +162,7 @@ impl Server {
     }
 
     /// Starts the lease of each lock again.
-    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed, StoreError>> {
+    pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Outcome<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
         {
@@ -175,7 +171,7 @@ impl Server {
         self.renew_unconfirmed(locks).await.into_iter().map(|answer| answer.and_then(renewed)).collect()
     }
 
-    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64, StoreError>> {
+    async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Outcome<i64>> {
         let begin = Time::now();
         match self.connection(timeout_of(locks)).await {
             Ok(connection) => connection.renew(locks, begin).await,
@@ -184,7 +180,7 @@ impl Server {
     }
 
     /// Saves the result of a call, and returns once enough replicas have it. The lock stays. The answer is that of a renewal.
-    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Result<i64, StoreError> {
+    async fn save_confirmed(&self, replicas: &Replicas, lock: &Lock<'_>) -> Outcome<i64> {
         let ready = replicas.connect(lock.timeout).await?;
         let answer = self.renew_unconfirmed(from_ref(lock)).await.pop().unwrap_or_else(too_few)?;
         if answer > 0 {
@@ -194,18 +190,18 @@ impl Server {
     }
 
     /// Starts the lease of one lock again.
-    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Result<Renewed, StoreError> {
+    pub(crate) async fn renew_one(&self, lock: &Lock<'_>) -> Outcome<Renewed> {
         self.renew_all(&[*lock]).await.pop().unwrap_or_else(too_few)
     }
 
-    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+    pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Outcome<()> {
         match self.connected().await?.ping(lock).await {
             Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
             answer => answer,
         }
     }
 
-    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>, StoreError> {
+    pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Outcome<Option<FencingToken>> {
         let token = self.connected().await?.run(&MINT, lock).await?;
         let token = FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
         if let (Some(_), Some(replicas)) = (token, &self.replicas) {
@@ -214,7 +210,7 @@ impl Server {
         Ok(token)
     }
 
-    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+    pub(crate) async fn result(&self, lock: &Lock<'_>) -> Outcome<Option<String>> {
         let connection = self.connected().await?;
         let Some(replicas) = &self.replicas else { return connection.result(lock).await };
         let ready = replicas.connect(self.connect_timeout()).await?;
@@ -222,14 +218,14 @@ impl Server {
         Ok(self.confirm_result(replicas, &ready, lock).await?.then_some(saved))
     }
 
-    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, StoreError> {
+    pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Outcome<bool> {
         let connection = self.connected().await?;
         let removed = connection.on_result("DEL", lock).await?;
         connection.number(&removed).map(|removed| removed == 1)
     }
 
     /// Runs `STATUS` or `REVOKE`.
-    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+    pub(crate) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
         self.connected().await?.inspect(script, lock).await
     }
 
@@ -246,7 +242,7 @@ impl Server {
 }
 
 /// What a renewal has answered. 2 means that the result is saved, though the lock isn't ours any more.
-fn renewed(answer: i64) -> Result<Renewed, StoreError> {
+fn renewed(answer: i64) -> Outcome<Renewed> {
     match answer {
         1.. => Ok(Renewed::Extended),
         0 => Ok(Renewed::Lost),
@@ -256,7 +252,7 @@ fn renewed(answer: i64) -> Result<Renewed, StoreError> {
 
 /// What a `RedisStore` asks: one server, or the nodes of a cluster.
 pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
-    fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send;
+    fn connect(&self) -> impl Future<Output = Outcome<()>> + Send;
 
     /// Acquires all locks, or none. They are in one slot. Before the request is sent, its connection is left in `over`.
     fn acquire(
@@ -264,28 +260,28 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
         locks: &[Lock<'_>],
         ask: Ask,
         over: &mut Option<Arc<Connection>>,
-    ) -> impl Future<Output = Result<Reply, StoreError>> + Send;
+    ) -> impl Future<Output = Outcome<Reply>> + Send;
 
     fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) -> impl Future<Output = ()> + Send;
 
     fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) -> impl Future<Output = ()> + Send;
 
-    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Released, StoreError>> + Send;
+    fn release_one(&self, lock: &Lock<'_>) -> impl Future<Output = Outcome<Released>> + Send;
 
     /// Asks the server that has a lock. In a cluster, it asks again after each redirect.
     fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
-    ) -> impl Future<Output = Result<T, StoreError>> + Send;
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
+    ) -> impl Future<Output = Outcome<T>> + Send;
 
     /// The pools of the servers that have locks.
-    fn pools(&self) -> impl Future<Output = Result<Vec<Arc<Pool>>, StoreError>> + Send;
+    fn pools(&self) -> impl Future<Output = Outcome<Vec<Arc<Pool>>>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Raises the last fencing tokens of locks that are in one slot.
-    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Result<(), StoreError>> + Send;
+    fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> impl Future<Output = Outcome<()>> + Send;
 
     /// Wakes callers for as long as the subscription lasts. Returns why it ended.
     fn subscribe(&self, wakeups: &Wakeups) -> impl Future<Output = StoreError> + Send;
@@ -297,14 +293,14 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 }
 
 impl SendHeartbeats for Server {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
         self.connection(timeout_of(locks)).await?.heartbeats(locks, extra).await
     }
 }
 
 impl Servers for Server {
     /// Connects and, the first time, checks the server.
-    async fn connect(&self) -> Result<(), StoreError> {
+    async fn connect(&self) -> Outcome<()> {
         let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             connection.check().await;
@@ -312,12 +308,7 @@ impl Servers for Server {
         Ok(())
     }
 
-    async fn acquire(
-        &self,
-        locks: &[Lock<'_>],
-        ask: Ask,
-        over: &mut Option<Arc<Connection>>,
-    ) -> Result<Reply, StoreError> {
+    async fn acquire(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {
         match &self.replicas {
             None => self.ask(locks, ask, over).await,
             Some(replicas) => Box::pin(self.acquire_confirmed(replicas, locks, ask, over)).await,
@@ -344,7 +335,7 @@ impl Servers for Server {
     }
 
     /// Releases a lock as cheaply as hand-written code does, if nobody waits for it.
-    async fn release_one(&self, lock: &Lock<'_>) -> Result<Released, StoreError> {
+    async fn release_one(&self, lock: &Lock<'_>) -> Outcome<Released> {
         let begin = Time::now();
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
             return match Box::pin(self.save_confirmed(replicas, lock)).await? {
@@ -366,7 +357,7 @@ impl Servers for Server {
         Box::pin(self.release_by_script(lock, answer, begin)).await
     }
 
-    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<(), StoreError> {
+    async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Outcome<()> {
         let apart = || {
             format!("the clock of {} is more than a day behind that of another node; set both right", self.address())
         };
@@ -376,12 +367,12 @@ impl Servers for Server {
     async fn ask_owner<T: Send>(
         &self,
         lock: &Lock<'_>,
-        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Result<T, StoreError>> + Send,
-    ) -> Result<T, StoreError> {
+        ask: impl for<'a> Fn(&'a Server, &'a Lock<'a>) -> Boxed<'a, Outcome<T>> + Send,
+    ) -> Outcome<T> {
         ask(self, lock).await
     }
 
-    async fn pools(&self) -> Result<Vec<Arc<Pool>>, StoreError> {
+    async fn pools(&self) -> Outcome<Vec<Arc<Pool>>> {
         Ok(vec![self.pool.clone()])
     }
 

@@ -17,6 +17,7 @@ use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal, Released,
     Renewed, Shard, Store, StoreError, Unsupported,
 };
+use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::operations::in_doubt::InDoubt;
 use crate::stores::redis::operations::inspect::Pattern;
@@ -56,7 +57,7 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Asks for locks that are in one slot. If the connection turns out to be closed, it asks once more over a new one.
-    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    async fn ask(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         match self.ask_once(locks, ask).await {
             Err(error) if error.is_interrupted() => {
                 let again = if ask == Ask::Wait { ask } else { Ask::Again };
@@ -67,7 +68,7 @@ impl<S: Servers> RedisStore<S> {
         }
     }
 
-    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    async fn ask_once(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         let mut request = self.in_doubt.begin(locks);
         let reply = self.servers.acquire(locks, ask, &mut request.over).await;
         request.ended(&reply);
@@ -77,7 +78,7 @@ impl<S: Servers> RedisStore<S> {
         reply
     }
 
-    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    async fn acquire_several(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         if !locks.is_empty() && !self.has_slots.load(Ordering::Relaxed) {
             match self.ask(locks, ask).await {
                 Err(error) if is_cross_slot(&error) => self.has_slots.store(true, Ordering::Relaxed),
@@ -89,7 +90,7 @@ impl<S: Servers> RedisStore<S> {
 
     /// Acquires the locks of one slot after those of another. All callers take the slots in the same order. If one lock is refused, the
     /// locks before it are released.
-    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Result<Reply, StoreError> {
+    async fn acquire_by_slot(&self, locks: &[Lock<'_>], ask: Ask) -> Outcome<Reply> {
         let slots = Part::by(locks, |lock| slot(lock.key));
         let mut grants: Vec<Grant> = Vec::with_capacity(slots.len());
         for slot in &slots {
@@ -127,11 +128,11 @@ impl<S: Servers> RedisStore<S> {
     async fn give_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
-        refused: Result<Reply, StoreError>,
-    ) -> Result<Reply, StoreError> {
+        refused: Outcome<Reply>,
+    ) -> Outcome<Reply> {
         let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
         let left = AtomicUsize::new(taken.len());
-        let count = |_, released: Result<Released, StoreError>| {
+        let count = |_, released: Outcome<Released>| {
             if released.is_ok_and(|released| released.settled) {
                 left.fetch_sub(1, Ordering::Relaxed);
             }
@@ -150,7 +151,7 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Runs `STATUS` or `REVOKE`.
-    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+    async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
         self.servers.ask_owner(lock, |server, lock| Box::pin(server.inspect(script, lock))).await
     }
 
@@ -173,7 +174,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Ok(())
     }
 
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Boxed<'_, Outcome<()>> {
         Box::pin(self.servers.connect())
     }
 
@@ -181,11 +182,11 @@ impl<S: Servers> Store for RedisStore<S> {
         Some(Shard::new(self.servers.node(key), MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
         Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.ping(lock))).await })
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
         Box::pin(async move {
             let ask = if locks.iter().any(|lock| lock.asked_before) { Ask::Again } else { Ask::First };
             let reply = match locks {
@@ -200,7 +201,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Outcome<Acquired>>> {
         Some(Box::pin(async move {
             let ask = || self.ask(from_ref(&lock), Ask::Wait);
             self.waiters.ask_until_granted(&lock, ask, report).await
@@ -221,7 +222,7 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
             let token = self.servers.ask_owner(&lock, |server, lock| Box::pin(server.mint(lock))).await?;
             self.setup.identity.saw(token);
@@ -229,15 +230,15 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
         Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.result(lock))).await })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
         Box::pin(async move { self.servers.ask_owner(&lock, |server, lock| Box::pin(server.forget(lock))).await })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
         Box::pin(async move {
             match self.inspect(&STATUS, &lock).await {
                 Err(error) if error.is_interrupted() => self.inspect(&STATUS, &lock).await,
@@ -260,7 +261,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(pages.try_flatten_stream())
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
         Box::pin(async move { self.inspect(&REVOKE, &lock).await.map(|status| status.holders) })
     }
 

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::store::StoreError;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::scripts::Script;
 use crate::sync::Mutex;
@@ -23,10 +23,8 @@ pub(crate) type Renewal = (&'static Script, Command);
 /// One caller.
 pub(crate) struct Asker {
     pub(crate) renewals: Vec<Renewal>,
-    answer: Mutex<Option<Confirmed>>,
+    answer: Mutex<Option<Outcome<()>>>,
 }
-
-pub(crate) type Confirmed = Result<(), StoreError>;
 
 impl AckBatch {
     /// Adds a caller, until the result is dropped.
@@ -45,12 +43,12 @@ impl AckBatch {
 }
 
 impl Asker {
-    pub(crate) fn settle(&self, answer: Confirmed) {
+    pub(crate) fn settle(&self, answer: Outcome<()>) {
         *self.answer.lock() = Some(answer);
     }
 
     /// The answer, if another caller has asked.
-    pub(crate) fn answer(&self) -> Option<Confirmed> {
+    pub(crate) fn answer(&self) -> Option<Outcome<()>> {
         self.answer.lock().take()
     }
 }

@@ -20,6 +20,7 @@ use super::stream::{Stream, connect};
 use crate::store::{Finding, StoreError};
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::{explain_connect, not_connected_within};
 use crate::stores::redis::protocol::value;
 use crate::stores::wait::wakeups::Wakeups;
@@ -40,8 +41,6 @@ pub(crate) struct Connector {
     /// Whether to check the server again after a connection was lost. It may have restarted, or another one may have taken its place.
     has_checks: bool,
 }
-
-pub(crate) type Outcome = Result<Arc<Connection>, StoreError>;
 
 impl Connector {
     pub(crate) fn new(target: Target, setup: Arc<Setup>) -> Connector {
@@ -90,7 +89,7 @@ impl Connector {
     /// may hold up a try, and no lease should end for that.
     ///
     /// `again` says that there was an attempt before. Then it waits a little first, so that a failing server isn't flooded.
-    pub(crate) async fn connect(&self, again: bool) -> Outcome {
+    pub(crate) async fn connect(&self, again: bool) -> Outcome<Arc<Connection>> {
         if again {
             tokio::time::sleep(self.pause()).await;
         }
@@ -133,7 +132,7 @@ impl Connector {
         StoreError::transient(format!("the subscription at {} ended", endpoint.address))
     }
 
-    async fn subscription(&self) -> Result<(PubSub, Arc<Endpoint>), StoreError> {
+    async fn subscription(&self) -> Outcome<(PubSub, Arc<Endpoint>)> {
         let time = self.connect_timeout();
         let login = self.endpoint.setup.config.credentials().await?;
         let (info, endpoint) = match &self.target {
@@ -165,7 +164,7 @@ impl Connector {
         Duration::from_millis(fastrand::u64(20..50)).min(self.connect_timeout() / 8)
     }
 
-    async fn open(&self, login: Option<&Credentials>) -> Outcome {
+    async fn open(&self, login: Option<&Credentials>) -> Outcome<Arc<Connection>> {
         let (link, endpoint) = match &self.target {
             Target::Server(info) => {
                 let link = handshake(self.connect_timeout(), open(info, &self.endpoint.setup, login)).await;

@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use super::connection::Connection;
-use super::connector::{Connector, Outcome};
+use super::connector::Connector;
 use crate::store::StoreError;
 use crate::stores::net::reconnect::{Reconnect, runtime};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::not_connected_within;
 use crate::sync::RwLock;
 
@@ -35,7 +36,7 @@ struct Slot {
 }
 
 /// An attempt to connect. It has an outcome once it is over.
-type Attempt = watch::Receiver<Option<Outcome>>;
+type Attempt = watch::Receiver<Option<Outcome<Arc<Connection>>>>;
 
 impl Pool {
     pub(crate) fn new(connector: Connector) -> Arc<Pool> {
@@ -52,7 +53,7 @@ impl Pool {
     /// # Cancel safety
     ///
     /// If the future is dropped, the attempt to connect goes on, and the next caller joins it.
-    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Outcome {
+    pub(crate) async fn get(self: &Arc<Self>, timeout: Duration) -> Outcome<Arc<Connection>> {
         match self.with_attempt(Reconnect::connection) {
             Some(connection) => Ok(connection),
             // The future is in a box, because it is larger than what each command should carry.
@@ -86,7 +87,7 @@ impl Pool {
         look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
     }
 
-    async fn connect(self: &Arc<Self>, timeout: Duration) -> Outcome {
+    async fn connect(self: &Arc<Self>, timeout: Duration) -> Outcome<Arc<Connection>> {
         let address = &self.connector.endpoint.address;
         let ended = || StoreError::transient(format!("the runtime ended while it was connecting to {address}"));
         let mut attempt = self.join_attempt(&runtime()?).ok_or_else(ended)?;

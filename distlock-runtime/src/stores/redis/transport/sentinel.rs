@@ -18,10 +18,11 @@ use self::election::{Predecessor, PrimaryElection, Vote};
 use super::client::Setup;
 use super::link::Link;
 use crate::clock::Time;
-use crate::store::{Boxed, StoreError};
+use crate::store::Boxed;
 use crate::stores::Credentials;
 use crate::stores::net::dial::handshake;
 use crate::stores::net::url::Host;
+use crate::stores::redis::Outcome;
 
 /// For how long the search waits for the other sentinels once it has found a primary. One of them may know a later one. This is many round
 /// trips, and passes only if a sentinel is silent, or a server that a sentinel names.
@@ -59,7 +60,7 @@ pub(crate) struct Primary {
 /// What came of a question.
 enum Answer {
     Sentinel(usize, Vote),
-    Server(Host, Result<Link, StoreError>),
+    Server(Host, Outcome<Link>),
 }
 
 impl Service {
@@ -86,7 +87,7 @@ impl Service {
         self: &Arc<Self>,
         time: Duration,
         login: Option<&Credentials>,
-    ) -> Result<(Primary, Link), StoreError> {
+    ) -> Outcome<(Primary, Link)> {
         let begin = Time::now();
         let mut election = PrimaryElection::new(self.sentinels.len());
         let mut questions = FuturesUnordered::<Boxed<'_, _>>::new();

@@ -11,6 +11,7 @@ use super::topology::Cluster;
 use crate::clock::Time;
 use crate::store::{Lock, StoreError};
 use crate::stores::net::url::Host;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::errors::is_non_local;
 use crate::stores::redis::topology::part::slot;
 use crate::stores::redis::topology::server::Server;
@@ -64,7 +65,7 @@ impl Redirect {
 
 impl<'a> Redirects<'a> {
     /// Finds the first node for a command, within `search`. The time for an answer begins after that.
-    pub(super) async fn begin(cluster: &'a Cluster, locks: &[Lock<'_>], search: Duration) -> Result<Self, StoreError> {
+    pub(super) async fn begin(cluster: &'a Cluster, locks: &[Lock<'_>], search: Duration) -> Outcome<Self> {
         let lock = locks.first().ok_or_else(|| StoreError::permanent("no lock was asked for"))?;
         let slot = slot(lock.key);
         let node = cluster.owner(slot, search).await?;
@@ -73,7 +74,7 @@ impl<'a> Redirects<'a> {
     }
 
     /// The same for a command whose timeout includes the search.
-    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self, StoreError> {
+    pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Outcome<Self> {
         let until = Time::after(lock.timeout);
         Ok(Redirects { until, ..Redirects::begin(cluster, from_ref(lock), lock.timeout).await? })
     }
@@ -134,7 +135,7 @@ impl<'a> Redirects<'a> {
     }
 
     /// The final answer. If an earlier node may have carried out the command, an error says so.
-    pub(super) fn end<T>(&self, answer: Result<T, StoreError>) -> Result<T, StoreError> {
+    pub(super) fn end<T>(&self, answer: Outcome<T>) -> Outcome<T> {
         answer.map_err(|error| {
             let index = error.index();
             let slot = self.slot;

@@ -10,6 +10,7 @@ use super::request::{Request, locks_of, timeout_of};
 use super::round::Ready;
 use crate::FencingToken;
 use crate::store::{Lock, Renewed, StoreError};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::operations::acquire::Ask;
 use crate::stores::redis::protocol::scripts::FREE;
 use crate::stores::redis::topology::server::Servers;
@@ -17,7 +18,7 @@ use crate::stores::wait::waiters::Reply;
 
 type Requests = Arc<[Request]>;
 
-pub(super) async fn connect(node: Arc<Node>) -> Result<(), StoreError> {
+pub(super) async fn connect(node: Arc<Node>) -> Outcome<()> {
     let connected = node.server.connect().await;
     match &connected {
         Ok(()) => node.works(),
@@ -27,7 +28,7 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<(), StoreError> {
 }
 
 /// Acquires all locks, or none. If values of earlier attempts may stand on the server, the script replaces them.
-pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Result<Reply, StoreError> {
+pub(super) async fn acquire(node: Arc<Node>, requests: Requests, ready: Ready) -> Outcome<Reply> {
     let place = node.place;
     if !ready {
         // Connecting may take as long as a command.
@@ -65,7 +66,7 @@ fn all_go(requests: &[Request], place: usize, goes: fn(&Attempt, usize) -> bool)
     going == requests.len()
 }
 
-fn was_asked(attempt: &Attempt, place: usize, answer: &Result<Reply, StoreError>) {
+fn was_asked(attempt: &Attempt, place: usize, answer: &Outcome<Reply>) {
     match answer {
         Ok(Reply::Granted(_)) => attempt.was_set(place),
         Err(error) if error.is_unanswered() => {}
@@ -89,7 +90,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
 }
 
 /// Issues a fencing token if the server has one of the values of a lock.
-pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>, StoreError> {
+pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Outcome<Option<FencingToken>> {
     let question = node.ask(timeout_of(&requests));
     for request in requests.iter() {
         let answer = node.server.mint(&request.lock()).await;
@@ -102,7 +103,7 @@ pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<F
 }
 
 /// Raises the last fencing tokens of all locks. Says whether the server accepts the token.
-pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingToken) -> Result<bool, StoreError> {
+pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingToken) -> Outcome<bool> {
     let question = node.ask(timeout_of(&requests));
     let answer = node.server.raise(&locks_of(&requests), token).await;
     question.answered(&answer);
@@ -110,7 +111,7 @@ pub(super) async fn raise(node: Arc<Node>, requests: Requests, token: FencingTok
 }
 
 /// Frees those values that may stand on the server. Says for each request whether its value was held there.
-pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<bool, StoreError>> {
+pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests
         .iter()
@@ -133,7 +134,7 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
 }
 
 /// Starts the leases of all values again. Says for each request whether the server still has its value.
-pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Result<bool, StoreError>> {
+pub(super) async fn renew(node: Arc<Node>, requests: Requests) -> Vec<Outcome<bool>> {
     let question = node.ask(timeout_of(&requests));
     let probes: Vec<_> = requests.iter().map(|request| request.attempt.probe(node.place)).collect();
     let answers = node.server.renew_all(&locks_of(&requests)).await;

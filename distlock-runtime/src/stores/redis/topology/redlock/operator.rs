@@ -5,12 +5,13 @@ use futures_util::stream::FuturesUnordered;
 
 use super::Redlock;
 use super::quorum::{Count, Verdict};
-use crate::store::{Holder, Lock, LockStatus, StoreError};
+use crate::store::{Holder, Lock, LockStatus};
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::scripts::{STATUS, Script};
 
 impl Redlock {
     /// Runs `STATUS` or `REVOKE` on all servers. A majority must answer: then a revoked holder can't renew on one.
-    pub(super) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
+    pub(super) async fn inspect(&self, script: &'static Script, lock: &Lock<'_>) -> Outcome<LockStatus> {
         let mut answers = FuturesUnordered::new();
         for node in &self.nodes {
             answers.push(async move { (node.place, node.server.inspect(script, lock).await) });

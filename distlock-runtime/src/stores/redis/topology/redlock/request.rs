@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::placement::{Attempt, Placements};
 use crate::clock::Time;
-use crate::store::{Lock, StoreError};
+use crate::store::Lock;
+use crate::stores::redis::Outcome;
 
 /// A request about one value of a lock. It outlives the call, because servers may answer after a majority has.
 pub(super) struct Request {
@@ -70,8 +71,8 @@ pub(super) fn timeout_of(requests: &[Request]) -> Duration {
 pub(super) fn by_lock(
     locks: usize,
     requests: &[Request],
-    answers: impl IntoIterator<Item = Result<bool, StoreError>>,
-) -> Vec<Result<bool, StoreError>> {
+    answers: impl IntoIterator<Item = Outcome<bool>>,
+) -> Vec<Outcome<bool>> {
     let mut all = vec![Ok(false); locks];
     for (request, answer) in requests.iter().zip(answers) {
         match (all.get_mut(request.index), answer) {

@@ -9,6 +9,7 @@ use super::election::Vote;
 use crate::store::StoreError;
 use crate::stores::Credentials;
 use crate::stores::net::url::Host;
+use crate::stores::redis::Outcome;
 use crate::stores::redis::protocol::address::{elements, text};
 use crate::stores::redis::protocol::command::Command;
 use crate::stores::redis::protocol::errors::explain_connect;
@@ -47,11 +48,7 @@ pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) 
 }
 
 /// Connects to a server, and checks that it calls itself a primary.
-pub(super) async fn primary(
-    service: &Service,
-    address: &Host,
-    login: Option<&Credentials>,
-) -> Result<Link, StoreError> {
+pub(super) async fn primary(service: &Service, address: &Host, login: Option<&Credentials>) -> Outcome<Link> {
     let failed = |error| explain_connect(error, &address.to_string());
     let link = open(&address.with_settings(&service.primary), &service.setup, login).await.map_err(failed)?;
     let answer = link.send(&Command::new("ROLE"), Duration::MAX).await.map_err(failed)?;

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use crate::store::StoreError;
 use crate::stores::net::url::Host;
+use crate::stores::redis::Outcome;
 
 /// What a sentinel says.
 #[derive(Clone)]
@@ -76,7 +77,7 @@ impl<C: Clone> PrimaryElection<C> {
     }
 
     /// Notes what came of asking a server.
-    pub(super) fn met(&mut self, address: &Host, outcome: Result<C, StoreError>) {
+    pub(super) fn met(&mut self, address: &Host, outcome: Outcome<C>) {
         if let Some(server) = self.servers.iter_mut().find(|server| server.address == *address) {
             server.met = outcome.map_or_else(Met::Not, Met::Primary);
         }
