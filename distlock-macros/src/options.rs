@@ -1,5 +1,7 @@
 //! The options that can be checked while compiling, because they are literals.
 
+use std::ops::RangeInclusive;
+
 use syn::{Expr, Ident, Lit, LitInt};
 
 use crate::args::{Given, Slot};
@@ -23,57 +25,43 @@ pub(crate) enum Value {
     Expression(Expr),
 }
 
-/// Judges an option by `judge` if it is a literal.
-pub(crate) fn option(
-    slot: Slot<Expr>,
-    judge: fn(&Literal<'_>) -> Result<Value, String>,
-    mistakes: &mut Mistakes,
-) -> Option<(Ident, Value)> {
+/// Judges an option if it is a literal.
+pub(crate) fn option(slot: Slot<Expr>, mistakes: &mut Mistakes) -> Option<(Ident, Value)> {
     let Given { name, value } = slot.given()?;
-    let judged = Literal::of(&value).map(|literal| judge(&literal));
-    match judged {
-        None => Some((name, Value::Expression(value))),
-        Some(Ok(checked)) => Some((name, checked)),
-        Some(Err(message)) => {
-            mistakes.under(&value, message);
-            None
+    let checked = judge(&name.to_string(), &value).map_err(|message| mistakes.under(&value, message));
+    Some((name, checked.ok()?))
+}
+
+/// Judges the value of the option `name`. An expression is left to the compiler.
+pub(crate) fn judge(name: &str, value: &Expr) -> Result<Value, String> {
+    let Some(literal) = &Literal::of(value) else { return Ok(Value::Expression(value.clone())) };
+    let within = |range: RangeInclusive<u64>, rule: &str| match duration(name, literal)? {
+        millis if range.contains(&millis) => Ok(Value::Millis(millis)),
+        _ => Err(format!("`{name}` is out of range; {rule}")),
+    };
+    match (name, literal.lit) {
+        ("ttl", _) => within(SHORTEST_LEASE..=DAY, "a lease lasts from 100ms to 24h"),
+        ("wait", _) => within(1..=DAY, "a call waits for 1ms to 24h"),
+        ("settle", _) => within(0..=DAY, "it is at most 24h"),
+        ("min_hold", _) => within(0..=DAY / 2, "it is at most 12h. For a job, use `#[scheduled]`"),
+        ("max_hold", _) => within(SHORTEST_LEASE..=u64::MAX, "it is at least 100ms"),
+        ("start_within", _) => within(1_000..=u64::MAX, "it is at least 1s"),
+        ("idempotent", Lit::Bool(_)) => {
+            Err("`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`".to_owned())
         }
+        ("idempotent", _) => within(SHORTEST_KEEP..=LONGEST_KEEP, "a result is kept for 1s to 365 days"),
+        ("every", _) => every(literal),
+        ("attempts", _) => attempts(literal),
+        ("retry", _) => retry(literal),
+        ("permits", _) => permits(literal),
+        ("backoff", _) => backoff(literal),
+        // `watchdog` and `reentrant` are left.
+        (_, Lit::Bool(flag)) => Ok(Value::Flag(flag.value)),
+        _ => Err(format!("`{name}` is `true` or `false`")),
     }
 }
 
-pub(crate) fn ttl(literal: &Literal<'_>) -> Result<Value, String> {
-    let millis = duration("ttl", literal)?;
-    if !(SHORTEST_LEASE..=DAY).contains(&millis) {
-        return Err("`ttl` is out of range; a lease lasts from 100ms to 24h".to_owned());
-    }
-    Ok(Value::Millis(millis))
-}
-
-pub(crate) fn wait(literal: &Literal<'_>) -> Result<Value, String> {
-    let millis = duration("wait", literal)?;
-    if !(1..=DAY).contains(&millis) {
-        return Err("`wait` is out of range; a call waits for 1ms to 24h".to_owned());
-    }
-    Ok(Value::Millis(millis))
-}
-
-pub(crate) fn settle(literal: &Literal<'_>) -> Result<Value, String> {
-    let millis = duration("settle", literal)?;
-    if millis > DAY {
-        return Err("`settle` is out of range; it is at most 24h".to_owned());
-    }
-    Ok(Value::Millis(millis))
-}
-
-pub(crate) fn min_hold(literal: &Literal<'_>) -> Result<Value, String> {
-    let millis = duration("min_hold", literal)?;
-    if millis > DAY / 2 {
-        return Err("`min_hold` is out of range; it is at most 12h. For a job, use `#[scheduled]`".to_owned());
-    }
-    Ok(Value::Millis(millis))
-}
-
-pub(crate) fn every(literal: &Literal<'_>) -> Result<Value, String> {
+fn every(literal: &Literal<'_>) -> Result<Value, String> {
     if literal.text().is_some_and(|text| seems_cron(&text)) {
         return Err("`every` takes a duration; for a cron expression, write `cron` in its place".to_owned());
     }
@@ -84,37 +72,11 @@ pub(crate) fn every(literal: &Literal<'_>) -> Result<Value, String> {
     Ok(Value::Millis(millis))
 }
 
-pub(crate) fn start_within(literal: &Literal<'_>) -> Result<Value, String> {
-    match duration("start_within", literal)? {
-        ..1_000 => Err("`start_within` is out of range; it is at least 1s".to_owned()),
-        millis => Ok(Value::Millis(millis)),
-    }
-}
-
-pub(crate) fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
+fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
     match number("attempts", "runs", literal)?.base10_parse() {
         Ok(count @ 1..=100) if !literal.negative => Ok(Value::Count(count)),
         _ => Err("`attempts` is out of range; a due time is tried from 1 to 100 times".to_owned()),
     }
-}
-
-pub(crate) fn max_hold(literal: &Literal<'_>) -> Result<Value, String> {
-    let millis = duration("max_hold", literal)?;
-    if millis < SHORTEST_LEASE {
-        return Err("`max_hold` is out of range; it is at least 100ms".to_owned());
-    }
-    Ok(Value::Millis(millis))
-}
-
-pub(crate) fn idempotent(literal: &Literal<'_>) -> Result<Value, String> {
-    if let Lit::Bool(_) = literal.lit {
-        return Err("`idempotent` says for how long the result is kept, as in `idempotent = \"24h\"`".to_owned());
-    }
-    let millis = duration("idempotent", literal)?;
-    if !(SHORTEST_KEEP..=LONGEST_KEEP).contains(&millis) {
-        return Err("`idempotent` is out of range; a result is kept for 1s to 365 days".to_owned());
-    }
-    Ok(Value::Millis(millis))
 }
 
 fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
@@ -131,7 +93,7 @@ fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
     }
 }
 
-pub(crate) fn retry(literal: &Literal<'_>) -> Result<Value, String> {
+fn retry(literal: &Literal<'_>) -> Result<Value, String> {
     match number("retry", "tries", literal)?.base10_parse() {
         _ if literal.negative => Err("`retry` can't be negative; `retry = 0` tries once".to_owned()),
         Ok(count) => Ok(Value::Count(count)),
@@ -139,7 +101,7 @@ pub(crate) fn retry(literal: &Literal<'_>) -> Result<Value, String> {
     }
 }
 
-pub(crate) fn permits(literal: &Literal<'_>) -> Result<Value, String> {
+fn permits(literal: &Literal<'_>) -> Result<Value, String> {
     match number("permits", "holders", literal)?.base10_parse() {
         _ if literal.negative => Err("`permits` can't be negative; a lock has from 1 to 10,000".to_owned()),
         Ok(0) => Err("`permits = 0` would let nobody hold the lock; a lock has from 1 to 10,000".to_owned()),
@@ -160,26 +122,11 @@ fn number<'a>(name: &str, counted: &str, literal: &Literal<'a>) -> Result<&'a Li
     }
 }
 
-pub(crate) fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
+fn backoff(literal: &Literal<'_>) -> Result<Value, String> {
     let text =
         literal.text().ok_or("`backoff` takes the first and the longest delay, as in `backoff = \"50ms..800ms\"`")?;
     let (first, longest) = delays(&text).map_err(|problem| format!("`backoff` {problem}"))?;
     Ok(Value::Delays(first, longest))
-}
-
-pub(crate) fn watchdog(literal: &Literal<'_>) -> Result<Value, String> {
-    flag("watchdog", literal)
-}
-
-pub(crate) fn reentrant(literal: &Literal<'_>) -> Result<Value, String> {
-    flag("reentrant", literal)
-}
-
-fn flag(name: &str, literal: &Literal<'_>) -> Result<Value, String> {
-    match literal.lit {
-        Lit::Bool(flag) => Ok(Value::Flag(flag.value)),
-        _ => Err(format!("`{name}` is `true` or `false`")),
-    }
 }
 
 /// What can't be said together.

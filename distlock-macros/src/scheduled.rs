@@ -12,7 +12,7 @@ use crate::check::{self, Spec};
 use crate::function::{Function, is_called};
 use crate::mistakes::Mistakes;
 use crate::names::JOB;
-use crate::options::{self, Value, option};
+use crate::options::{Value, option};
 use crate::{neighbours, params};
 
 /// What the attribute says of the schedule, checked.
@@ -91,10 +91,7 @@ fn signature(sig: &Signature) -> syn::Result<()> {
 }
 
 fn schedule(args: ScheduleArgs, function: &Function, mistakes: &mut Mistakes) -> Option<Schedule> {
-    let options = [
-        option(args.start_within, options::start_within, mistakes),
-        option(args.attempts, options::attempts, mistakes),
-    ];
+    let options = [option(args.start_within, mistakes), option(args.attempts, mistakes)];
     let due = check::checked(args.due, |due| check::binding(due, function), mistakes);
     let times = times(args.every, args.cron, args.tz, mistakes)?;
     Some(Schedule { times, options: options.into_iter().flatten().collect(), due })
@@ -116,7 +113,7 @@ fn times(every: Slot<Expr>, cron: Slot<Expr>, tz: Slot<Expr>, mistakes: &mut Mis
             cron::check(&expression, &tz, mistakes);
             return Some(Times::Cron { expression: Box::new(expression.value), tz: Box::new(tz) });
         }
-        (every, ..) => return option(every, options::every, mistakes).map(|(_, period)| Times::Every(period)),
+        (every, ..) => return option(every, mistakes).map(|(_, period)| Times::Every(period)),
     }
     None
 }
