@@ -1,5 +1,7 @@
 //! The syntax of the attribute: `name = value` and flags, with their spans; nothing is judged but names.
 
+use std::collections::BTreeMap;
+
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::ext::IdentExt;
@@ -10,44 +12,14 @@ use crate::duration::{millis, seems_cron};
 use crate::mistakes::Mistakes;
 use crate::names::{LOCK, Names, example};
 
+/// The arguments of one attribute, each under its name in `names.rs`.
 #[derive(Default)]
 pub(crate) struct Args {
-    pub(crate) key: Slot<Expr>,
-    pub(crate) keys: Slot<Expr>,
-    pub(crate) global: Slot<()>,
-    pub(crate) blocking: Slot<()>,
-    pub(crate) ttl: Slot<Expr>,
-    pub(crate) retry: Slot<Expr>,
-    pub(crate) backoff: Slot<Expr>,
-    pub(crate) wait: Slot<Expr>,
-    pub(crate) watchdog: Slot<Expr>,
-    pub(crate) min_hold: Slot<Expr>,
-    pub(crate) max_hold: Slot<Expr>,
-    pub(crate) on_lost: Slot<Expr>,
-    pub(crate) on_drop: Slot<Expr>,
-    pub(crate) release: Slot<Expr>,
-    pub(crate) idempotent: Slot<Expr>,
-    pub(crate) name: Slot<Expr>,
-    pub(crate) fingerprint: Slot<Expr>,
-    pub(crate) at_most_once: AtMostOnceArgs,
-    pub(crate) settle: Slot<Expr>,
-    pub(crate) or_else: Slot<Expr>,
-    pub(crate) lease: Slot<Expr>,
-    pub(crate) fencing_token: Slot<Expr>,
-    pub(crate) mode: Slot<Expr>,
-    pub(crate) permits: Slot<Expr>,
-    pub(crate) reentrant: Slot<Expr>,
-    pub(crate) manager: Slot<Expr>,
-    pub(crate) krate: Slot<Expr>,
-    pub(crate) schedule: ScheduleArgs,
+    /// Each argument that was tried, with its name as it was written. `None` if it is spoiled: what is wrong with it is already said.
+    pub(crate) names: BTreeMap<String, Option<Ident>>,
+    values: BTreeMap<String, Expr>,
+    pub(crate) definite: Option<Definite>,
     pub(crate) mistakes: Mistakes,
-}
-
-#[derive(Default)]
-pub(crate) struct AtMostOnceArgs {
-    pub(crate) flag: Slot<()>,
-    pub(crate) recover: Slot<Expr>,
-    pub(crate) definite: Slot<Definite>,
 }
 
 /// The value of `definite`, which is written like the left side of a match arm.
@@ -56,66 +28,40 @@ pub(crate) struct Definite {
     pub(crate) guard: Option<Expr>,
 }
 
-/// Those that only `scheduled` has.
-#[derive(Default)]
-pub(crate) struct ScheduleArgs {
-    pub(crate) every: Slot<Expr>,
-    pub(crate) cron: Slot<Expr>,
-    pub(crate) tz: Slot<Expr>,
-    pub(crate) start_within: Slot<Expr>,
-    pub(crate) attempts: Slot<Expr>,
-    pub(crate) due: Slot<Expr>,
-}
-
-/// An argument as it was written.
-pub(crate) struct Given<T> {
-    pub(crate) name: Ident,
-    pub(crate) value: T,
-}
-
-/// The place of one argument, which can be filled once.
-pub(crate) enum Slot<T> {
-    Empty,
-    /// The argument was tried, and what is wrong with it is already said.
-    Spoiled,
-    Filled(Given<T>),
-}
-
-#[allow(clippy::derivable_impls, reason = "the derive would ask for `T: Default`")]
-impl<T> Default for Slot<T> {
-    fn default() -> Self {
-        Self::Empty
-    }
-}
-
-impl<T> Slot<T> {
-    fn fill(&mut self, name: Ident, value: T, mistakes: &mut Mistakes) {
-        if let Self::Filled(_) = self {
-            mistakes.under(&name, format!("`{name}` is given twice; keep one of them"));
-        } else {
-            *self = Self::Filled(Given { name, value });
-        }
-    }
-
-    fn spoil(&mut self) {
-        if let Self::Empty = self {
-            *self = Self::Spoiled;
-        }
-    }
-
-    pub(crate) fn given(self) -> Option<Given<T>> {
-        match self {
-            Self::Filled(given) => Some(given),
-            Self::Empty | Self::Spoiled => None,
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        matches!(self, Self::Empty)
-    }
-}
-
 impl Args {
+    /// Whether the argument is given or spoiled.
+    pub(crate) fn is_tried(&self, name: &str) -> bool {
+        self.names.contains_key(name)
+    }
+
+    /// The name as it was written, if the argument is given.
+    pub(crate) fn name(&self, name: &str) -> Option<Ident> {
+        self.names.get(name)?.clone()
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<Expr> {
+        self.values.get(name).cloned()
+    }
+
+    /// Judges the value, if the argument is given. A mistake is noted under the value.
+    pub(crate) fn checked<T>(&mut self, name: &str, judge: impl FnOnce(&str, &Expr) -> Result<T, String>) -> Option<T> {
+        let value = self.values.get(name)?;
+        judge(name, value).map_err(|message| self.mistakes.under(value, message)).ok()
+    }
+
+    /// Notes a mistake under the name, if the argument is given.
+    pub(crate) fn refuse(&mut self, name: &str, message: impl AsRef<str>) {
+        if let Some(name) = self.name(name) {
+            self.mistakes.under(&name, message);
+        }
+    }
+
+    /// Keeps later checks from saying more about the argument.
+    pub(crate) fn spoil(&mut self, name: &str) {
+        self.names.insert(name.to_owned(), None);
+        self.values.remove(name);
+    }
+
     pub(crate) fn read(tokens: TokenStream) -> Self {
         Self::read_as(&LOCK, tokens)
     }
@@ -156,7 +102,7 @@ impl Args {
                 Lit::Str(text) if names.has("every") && millis(&text.value()).is_ok() => "every",
                 _ => "key",
             };
-            self.spoil(names, &Ident::new(name, value.span()));
+            self.note_tried(names, name);
             let message = format!("arguments have names here; write `{name} = {}`", value.to_token_stream());
             return Err(Error::new_spanned(value, message));
         }
@@ -164,82 +110,46 @@ impl Args {
         let name = input.call(Ident::parse_any)?.unraw();
         let read = self.read_named(names, &name, input);
         if read.is_err() {
-            self.spoil(names, &name);
+            self.note_tried(names, &name.to_string());
         }
         read
     }
 
     fn read_named(&mut self, names: &Names, name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
         let text = name.to_string();
-        if matches!(&*text, "global" | "blocking" | "at_most_once") && names.has(&text) {
-            // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
-            let slot = match &*text {
-                "global" => &mut self.global,
-                "blocking" => &mut self.blocking,
-                _ => &mut self.at_most_once.flag,
-            };
-            slot.fill(name.clone(), (), &mut self.mistakes);
-            flag(name, input)?;
-        } else if text == "definite" && names.has(&text) {
-            self.at_most_once.definite.fill(name.clone(), definite(name, input)?, &mut self.mistakes);
-        } else if let Some(slot) = self.slot(&text).filter(|_| names.has(&text)) {
-            let mut mistakes = Mistakes::default();
-            slot.fill(name.clone(), value(name, input)?, &mut mistakes);
-            mistakes.or(())?;
-        } else {
-            return Err(Error::new_spanned(name, names.unknown(&text)));
+        match &*text {
+            _ if !names.has(&text) => return Err(Error::new_spanned(name, names.unknown(&text))),
+            "global" | "blocking" | "at_most_once" => {
+                // With a value it is meant, too, and the key must not be told that it lacks a placeholder.
+                self.fill(name).unwrap_or_else(|error| self.mistakes.push(error));
+                flag(name, input)?;
+            }
+            "definite" => {
+                self.definite.get_or_insert(definite(name, input)?);
+                self.fill(name).unwrap_or_else(|error| self.mistakes.push(error));
+            }
+            _ => {
+                let value = value(name, input)?;
+                self.fill(name)?;
+                self.values.insert(text, value);
+            }
         }
         end_of_argument(input)
     }
 
-    fn slot(&mut self, name: &str) -> Option<&mut Slot<Expr>> {
-        Some(match name {
-            "key" => &mut self.key,
-            "keys" => &mut self.keys,
-            "ttl" => &mut self.ttl,
-            "retry" => &mut self.retry,
-            "backoff" => &mut self.backoff,
-            "wait" => &mut self.wait,
-            "watchdog" => &mut self.watchdog,
-            "min_hold" => &mut self.min_hold,
-            "max_hold" => &mut self.max_hold,
-            "on_lost" => &mut self.on_lost,
-            "on_drop" => &mut self.on_drop,
-            "release" => &mut self.release,
-            "idempotent" => &mut self.idempotent,
-            "name" => &mut self.name,
-            "fingerprint" => &mut self.fingerprint,
-            "recover" => &mut self.at_most_once.recover,
-            "settle" => &mut self.settle,
-            "or_else" => &mut self.or_else,
-            "lease" => &mut self.lease,
-            "fencing_token" => &mut self.fencing_token,
-            "mode" => &mut self.mode,
-            "permits" => &mut self.permits,
-            "reentrant" => &mut self.reentrant,
-            "manager" => &mut self.manager,
-            "crate" => &mut self.krate,
-            "every" => &mut self.schedule.every,
-            "cron" => &mut self.schedule.cron,
-            "tz" => &mut self.schedule.tz,
-            "start_within" => &mut self.schedule.start_within,
-            "attempts" => &mut self.schedule.attempts,
-            "due" => &mut self.schedule.due,
-            _ => return None,
-        })
+    /// Notes that an argument is given, which it can be once.
+    fn fill(&mut self, name: &Ident) -> syn::Result<()> {
+        let place = self.names.entry(name.to_string()).or_default();
+        if place.is_some() {
+            return Err(Error::new_spanned(name, format!("`{name}` is given twice; keep one of them")));
+        }
+        *place = Some(name.clone());
+        Ok(())
     }
 
     /// Takes the argument for tried, so that nobody is told that what they misspelled is also missing.
-    fn spoil(&mut self, names: &Names, name: &Ident) {
-        let text = name.to_string();
-        let meant = names.meant(&text).unwrap_or(&text);
-        if let Some(slot) = self.slot(meant) {
-            slot.spoil();
-        } else if meant == "blocking" {
-            self.blocking.spoil();
-        } else if meant == "at_most_once" {
-            self.at_most_once.flag.spoil();
-        }
+    fn note_tried(&mut self, names: &Names, name: &str) {
+        self.names.entry(names.meant(name).unwrap_or(name).to_owned()).or_default();
     }
 }
 
@@ -327,7 +237,7 @@ mod tests {
     use proc_macro2::{Delimiter, Group, TokenTree};
     use quote::{ToTokens, quote};
 
-    use super::{Args, Slot};
+    use super::Args;
 
     fn messages(tokens: proc_macro2::TokenStream) -> Vec<String> {
         match Args::read(tokens).mistakes.or(()) {
@@ -340,9 +250,9 @@ mod tests {
     fn values_may_hold_commas_of_their_own() {
         let tokens = quote!(key = join::<A, B>(a, b), or_else = |error| error, ttl = "1s");
         let args = Args::read(tokens);
-        assert!(matches!(args.key, Slot::Filled(_)));
-        assert!(matches!(args.or_else, Slot::Filled(_)));
-        assert!(matches!(args.ttl, Slot::Filled(_)));
+        assert!(args.value("key").is_some());
+        assert!(args.value("or_else").is_some());
+        assert!(args.value("ttl").is_some());
         assert!(args.mistakes.or(()).is_ok());
     }
 
@@ -365,7 +275,7 @@ mod tests {
     #[test]
     fn a_name_in_raw_spelling_is_the_name() {
         let args = Args::read(quote!(r#key = "a", r#global));
-        assert!(matches!((&args.key, &args.global), (Slot::Filled(_), Slot::Filled(_))));
+        assert!(args.value("key").is_some() && args.name("global").is_some());
         assert_eq!(messages(quote!(r#key = "a", key = "b")), ["`key` is given twice; keep one of them"]);
         assert_eq!(messages(quote!(r#retry)), ["`retry` needs a value, as in `retry = 3`"]);
     }
@@ -377,7 +287,7 @@ mod tests {
         let again = grouped(path.clone().into());
         for value in [path, again] {
             let args = Args::read(quote!(crate = #value));
-            let krate = args.krate.given().map(|given| given.value.to_token_stream().to_string());
+            let krate = args.value("crate").map(|value| value.to_token_stream().to_string());
             assert_eq!(krate.as_deref(), Some("my :: distlock"));
             args.mistakes.or(())?;
         }
@@ -387,7 +297,7 @@ mod tests {
     #[test]
     fn what_brackets_hold_too_much_is_told_and_the_rest_is_read() {
         let args = Args::read(quote!(key = "a", or_else = |_| f(3 4), ttl = "1s"));
-        assert!(matches!((&args.key, &args.ttl), (Slot::Filled(_), Slot::Filled(_))));
+        assert!(args.value("key").is_some() && args.value("ttl").is_some());
         let told = messages(quote!(key = "a", or_else = |_| f(3 4), ttl = "1s"));
         assert_eq!(told.len(), 1, "{told:?}");
     }
@@ -396,13 +306,13 @@ mod tests {
     fn an_operation_from_a_macro_stays_one() {
         let sum = TokenTree::from(Group::new(Delimiter::None, quote!(id + 1)));
         let args = Args::read(quote!(key = #sum * 2));
-        assert!(matches!(args.key, Slot::Filled(given) if given.value.to_token_stream().to_string() == "(id + 1) * 2"));
+        assert!(args.value("key").is_some_and(|key| key.to_token_stream().to_string() == "(id + 1) * 2"));
     }
 
     #[test]
     fn a_key_without_its_name_is_not_also_missing() {
         let args = Args::read(quote!("order:<id>"));
-        assert!(!args.key.is_empty());
+        assert!(args.is_tried("key"));
         assert_eq!(args.mistakes.or(()).map_err(|error| error.into_iter().count()), Err(1));
     }
 }

@@ -2,7 +2,7 @@
 
 use syn::{Expr, Pat};
 
-use crate::args::{AtMostOnceArgs, Definite, Slot};
+use crate::args::{Args, Definite};
 use crate::literal::Literal;
 use crate::mistakes::Mistakes;
 use crate::params::is_capital;
@@ -14,52 +14,40 @@ pub(crate) struct AtMostOnce {
 }
 
 /// Returns `None` if the function has neither `at_most_once` nor `recover`.
-pub(crate) fn check(
-    AtMostOnceArgs { flag, recover, definite }: AtMostOnceArgs,
-    settle: &Slot<Expr>,
-    idempotent: &Slot<Expr>,
-    mistakes: &mut Mistakes,
-) -> Option<AtMostOnce> {
-    let is_asked_for = !flag.is_empty() || !recover.is_empty();
-    if let (Slot::Filled(settle), true) = (settle, recover.is_empty()) {
-        mistakes.under(
-            &settle.name,
+pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
+    let is_asked_for = args.is_tried("at_most_once") || args.is_tried("recover");
+    if !args.is_tried("recover") {
+        args.refuse(
+            "settle",
             "`settle` says when to believe `recover`; add `recover = find_charge(id)`, or leave it out",
         );
     }
-    let recover = recover.given();
-    if let (Some(name), true) =
-        (flag.given().map(|flag| flag.name).or(recover.as_ref().map(|given| given.name.clone())), idempotent.is_empty())
+    if let Some(name) = args.name("at_most_once").or(args.name("recover"))
+        && !args.is_tried("idempotent")
     {
-        mistakes.under(
-            &name,
-            format!(
-                "`{name}` needs a saved result to tell finished work from interrupted work; add `idempotent = \"24h\"`"
-            ),
+        let message = format!(
+            "`{name}` needs a saved result to tell finished work from interrupted work; add `idempotent = \"24h\"`"
         );
+        args.mistakes.under(&name, message);
     }
-    if let Some(recover) = &recover {
-        if settle.is_empty() {
-            let message = "`recover` needs `settle`: a request of the interrupted attempt may still be on its way, so `None` proves nothing at \
-                           first; add how long its effect can take to appear, as in `settle = \"20s\"`";
-            mistakes.under(&recover.name, message);
-        }
-        if is_no_call(&recover.value) {
-            mistakes.under(&recover.value, "`recover` takes a call that can use the parameters, without `.await`, as in `recover = find_charge(id)`");
-        }
+    if !args.is_tried("settle") {
+        let message = "`recover` needs `settle`: a request of the interrupted attempt may still be on its way, so `None` proves nothing at \
+                       first; add how long its effect can take to appear, as in `settle = \"20s\"`";
+        args.refuse("recover", message);
     }
-    let definite = definite.given();
-    if let Some(definite) = &definite {
-        if !is_asked_for {
-            mistakes.under(
-                &definite.name,
-                "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out",
-            );
-        }
-        check_pattern(&definite.value.pattern, definite.value.guard.is_some(), mistakes);
+    let recover = args.value("recover");
+    if recover.as_ref().is_some_and(is_no_call) {
+        let message =
+            "`recover` takes a call that can use the parameters, without `.await`, as in `recover = find_charge(id)`";
+        args.mistakes.under(&recover, message);
     }
-    is_asked_for
-        .then(|| AtMostOnce { recover: recover.map(|given| given.value), definite: definite.map(|given| given.value) })
+    if !is_asked_for {
+        args.refuse("definite", "`definite` names the errors that leave no doubt; add `at_most_once`, or leave it out");
+    }
+    if let Some(Definite { pattern, guard }) = &args.definite {
+        check_pattern(pattern, guard.is_some(), &mut args.mistakes);
+    }
+    is_asked_for.then(|| AtMostOnce { recover, definite: args.definite.take() })
 }
 
 fn is_no_call(value: &Expr) -> bool {

@@ -1,9 +1,9 @@
 //! Judges the arguments: what is a literal is checked here, what is an expression is left to the compiler.
 
 use quote::ToTokens;
-use syn::{Error, Expr, Ident, Lit, Path, parse_quote};
+use syn::{Expr, Ident, Lit, Path, parse_quote};
 
-use crate::args::{Args, Given, Slot};
+use crate::args::Args;
 use crate::at_most_once::{self, AtMostOnce};
 use crate::duration::millis;
 use crate::function::Function;
@@ -12,11 +12,26 @@ use crate::literal::Literal;
 use crate::mentions::Mentions;
 use crate::mistakes::Mistakes;
 use crate::names::example;
-use crate::options::{self, Value, option};
+use crate::options::{self, Value};
 use crate::returning;
 use crate::template::placeholders;
 use crate::types;
-use crate::words::{self, Word};
+use crate::words::{MODE, ON_DROP, ON_LOST, RELEASE, Word};
+
+/// The options that take a literal or an expression, in the order in which they are set.
+const OPTIONS: &[&str] = &[
+    "ttl",
+    "retry",
+    "backoff",
+    "wait",
+    "watchdog",
+    "min_hold",
+    "max_hold",
+    "idempotent",
+    "settle",
+    "permits",
+    "reentrant",
+];
 
 /// What the attribute says, checked.
 pub(crate) struct Spec {
@@ -77,77 +92,66 @@ impl Spec {
 
 pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     name_in_place_of_key(&mut args);
-    let mut mistakes = args.mistakes;
-    let keys = key::check(args.key, args.keys, args.global.given().as_ref(), function, &mut mistakes);
-    sharing(&args.mode, &args.permits, [&args.fencing_token, &args.idempotent], &mut mistakes);
-    saving(&args.idempotent, [&args.name, &args.fingerprint], &mut mistakes);
-    let at_most_once = at_most_once::check(args.at_most_once, &args.settle, &args.idempotent, &mut mistakes);
-    let options = [
-        option(args.ttl, &mut mistakes),
-        option(args.retry, &mut mistakes),
-        option(args.backoff, &mut mistakes),
-        option(args.wait, &mut mistakes),
-        option(args.watchdog, &mut mistakes),
-        option(args.min_hold, &mut mistakes),
-        option(args.max_hold, &mut mistakes),
-        option(args.idempotent, &mut mistakes),
-        option(args.settle, &mut mistakes),
-        option(args.permits, &mut mistakes),
-        option(args.reentrant, &mut mistakes),
-        word(args.on_lost, words::on_lost, &mut mistakes),
-        word(args.release, words::release, &mut mistakes),
-        word(args.mode, words::mode, &mut mistakes),
-    ];
-    let options: Vec<(Ident, Value)> = options.into_iter().flatten().collect();
-    options::contradictions(&options, &mut mistakes);
+    let keys = key::check(&mut args, function);
+    sharing(&mut args);
+    saving(&mut args);
+    let at_most_once = at_most_once::check(&mut args);
+    let mut options = options::check(&mut args, OPTIONS);
+    for words in [ON_LOST, RELEASE, MODE] {
+        let word = args.checked(words.option, |_, value| words.judge(value));
+        options.extend(args.name(words.option).zip(word.map(Value::Word)));
+    }
+    options::contradictions(&options, &mut args.mistakes);
     if let (true, Some(reference)) =
         (is_idempotent(&options), returning::output(&function.sig).and_then(types::saved_reference))
     {
-        mistakes.under(
+        args.mistakes.under(
             &reference,
             "an idempotent call saves what it returns, and a reference can't be saved; return an owned value",
         );
     }
     let spec = Spec {
-        krate: checked(args.krate, krate, &mut mistakes).unwrap_or_else(|| parse_quote!(::distlock)),
+        krate: args.checked("crate", krate).unwrap_or_else(|| parse_quote!(::distlock)),
         // Without a key there is a mistake, and then nobody sees what stands in its place.
         keys: keys.unwrap_or_default(),
-        manager: checked(args.manager, expression, &mut mistakes),
+        manager: args.checked("manager", expression),
         options,
-        lease: checked(args.lease, |lease| binding(lease, function), &mut mistakes),
-        fencing_token: checked(args.fencing_token, |token| binding(token, function), &mut mistakes),
-        or_else: checked(args.or_else, closure, &mut mistakes),
-        name: checked(args.name, result_name, &mut mistakes),
-        fingerprint: checked(args.fingerprint, expression, &mut mistakes),
+        lease: binding(&mut args, "lease", function),
+        fencing_token: binding(&mut args, "fencing_token", function),
+        or_else: args.checked("or_else", closure),
+        name: args.checked("name", result_name),
+        fingerprint: args.checked("fingerprint", expression),
         at_most_once,
-        finish_on_drop: word(args.on_drop, words::on_drop, &mut mistakes)
-            .and_then(|(name, value)| matches!(value, Value::Word(Word::Finish)).then_some(name)),
+        finish_on_drop: match args.checked("on_drop", |_, value| ON_DROP.judge(value)) {
+            Some(Word::Finish) => args.name("on_drop"),
+            _ => None,
+        },
     };
-    mistakes.or(spec)
+    args.mistakes.or(spec)
 }
 
 /// What can't be said together of who holds the lock. A value that is wrong in itself does not keep that back, or it would
 /// be told only when the value is mended.
-fn sharing(mode: &Slot<Expr>, permits: &Slot<Expr>, for_one_holder: [&Slot<Expr>; 2], mistakes: &mut Mistakes) {
-    if let (Slot::Filled(_), Slot::Filled(permits)) = (mode, permits) {
-        mistakes.under(
-            &permits.name,
+fn sharing(args: &mut Args) {
+    let mode = args.value("mode");
+    if mode.is_some() {
+        args.refuse(
+            "permits",
             "`mode` and `permits` can't be combined; `mode = read` lets any number of calls hold the lock at the same time, \
              `permits = 5` lets five",
         );
     }
-    let shared_by = match (mode, permits) {
-        (_, Slot::Filled(_)) => "permits",
-        (Slot::Filled(mode), _) if matches!(words::mode(&mode.value), Ok(Word::Read)) => "mode = read",
+    let shared_by = match (mode, args.name("permits")) {
+        (_, Some(_)) => "permits",
+        (Some(mode), _) if MODE.judge(&mode) == Ok(Word::Read) => "mode = read",
         _ => return,
     };
-    for slot in for_one_holder {
-        let Slot::Filled(Given { name, .. }) = slot else { continue };
+    for name in ["fencing_token", "idempotent"] {
         let message = format!(
             "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the lock at the same time; \
              keep one of them"
         );
-        mistakes.under(name, message);
+        args.refuse(name, message);
     }
 }
 
@@ -155,16 +159,16 @@ fn is_idempotent(options: &[(Ident, Value)]) -> bool {
     options.iter().any(|(name, _)| name == "idempotent")
 }
 
-fn saving(idempotent: &Slot<Expr>, of_a_result: [&Slot<Expr>; 2], mistakes: &mut Mistakes) {
-    if let (Slot::Filled(idempotent), false) = (idempotent, cfg!(feature = "idempotent")) {
-        mistakes.under(
-            &idempotent.name,
+fn saving(args: &mut Args) {
+    if !cfg!(feature = "idempotent") {
+        args.refuse(
+            "idempotent",
             "`idempotent` needs the Cargo feature `idempotent` of distlock, which is on by default",
         );
     }
-    for slot in of_a_result {
-        if let (true, Slot::Filled(Given { name, .. })) = (idempotent.is_empty(), slot) {
-            mistakes.under(
+    if !args.is_tried("idempotent") {
+        for name in ["name", "fingerprint"] {
+            args.refuse(
                 name,
                 format!("`{name}` belongs to a saved result; add `idempotent = \"24h\"`, or leave it out"),
             );
@@ -174,68 +178,45 @@ fn saving(idempotent: &Slot<Expr>, of_a_result: [&Slot<Expr>; 2], mistakes: &mut
 
 /// Other libraries call the key `name`.
 fn name_in_place_of_key(args: &mut Args) {
-    if let (Slot::Filled(given), true) = (&args.name, args.key.is_empty() && args.keys.is_empty()) {
-        args.mistakes.under(&given.name, "`name` identifies a saved result, and not the lock; did you mean `key`?");
-        (args.key, args.name) = (Slot::Spoiled, Slot::Spoiled);
+    if args.name("name").is_some() && !args.is_tried("key") && !args.is_tried("keys") {
+        args.refuse("name", "`name` identifies a saved result, and not the lock; did you mean `key`?");
+        args.spoil("name");
+        args.spoil("key");
     }
 }
 
-fn result_name(Given { value, .. }: Given<Expr>) -> syn::Result<Expr> {
+fn result_name(_: &str, value: &Expr) -> Result<Expr, String> {
     let is_name = |text: String| !text.trim().is_empty() && text.len() <= 1_024;
-    if Literal::of(&value).is_none_or(|literal| literal.text().is_some_and(is_name)) {
-        return Ok(value);
+    if Literal::of(value).is_none_or(|literal| literal.text().is_some_and(is_name)) {
+        return Ok(value.clone());
     }
-    Err(Error::new_spanned(value, "`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`"))
+    Err("`name` takes a text of 1 to 1,024 bytes, as in `name = \"pay\"`".to_owned())
 }
 
-pub(crate) fn checked<T>(
-    slot: Slot<Expr>,
-    check: impl FnOnce(Given<Expr>) -> syn::Result<T>,
-    mistakes: &mut Mistakes,
-) -> Option<T> {
-    let checked = check(slot.given()?);
-    checked.map_err(|error| mistakes.push(error)).ok()
-}
-
-fn word(slot: Slot<Expr>, judge: fn(&Expr) -> Result<Word, String>, mistakes: &mut Mistakes) -> Option<(Ident, Value)> {
-    let given = slot.given()?;
-    match judge(&given.value) {
-        Ok(word) => Some((given.name, Value::Word(word))),
-        Err(message) => {
-            mistakes.under(&given.value, message);
-            None
-        }
+fn closure(name: &str, value: &Expr) -> Result<Expr, String> {
+    if matches!(value, Expr::Path(path) if path.path.is_ident("None")) {
+        return Err(format!("`{name}` takes a closure; write `{name} = |_| None`"));
     }
+    expression(name, value)
 }
 
-fn closure(Given { name, value }: Given<Expr>) -> syn::Result<Expr> {
-    let is_none = matches!(&value, Expr::Path(path) if path.path.is_ident("None"));
-    if !is_none {
-        return expression(Given { name, value });
+fn expression(name: &str, value: &Expr) -> Result<Expr, String> {
+    if Literal::of(value).is_some() {
+        return Err(format!("`{name}` takes no literal; write for instance `{name} = {}`", example(name)));
     }
-    Err(Error::new_spanned(value, format!("`{name}` takes a closure; write `{name} = |_| None`")))
+    Ok(value.clone())
 }
 
-fn expression(Given { name, value }: Given<Expr>) -> syn::Result<Expr> {
-    if Literal::of(&value).is_none() {
-        return Ok(value);
-    }
-    let example = example(&name.to_string());
-    let message = format!("`{name}` takes no literal; write for instance `{name} = {example}`");
-    Err(Error::new_spanned(value, message))
-}
-
-fn krate(Given { value, .. }: Given<Expr>) -> syn::Result<Path> {
+fn krate(_: &str, value: &Expr) -> Result<Path, String> {
     match value {
-        Expr::Path(path) if path.qself.is_none() => Ok(path.path),
-        value => {
-            let message = "`crate` takes a path without quotes, as in `crate = my::distlock`";
-            Err(Error::new_spanned(value, message))
-        }
+        Expr::Path(path) if path.qself.is_none() => Ok(path.path.clone()),
+        _ => Err("`crate` takes a path without quotes, as in `crate = my::distlock`".to_owned()),
     }
 }
 
-pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -> syn::Result<Ident> {
+/// The variable that the argument `name` creates.
+pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Option<Ident> {
+    let value = args.value(name)?;
     let ident = match &value {
         Expr::Path(path) => path.path.get_ident().filter(|ident| is_name(ident)),
         _ => None,
@@ -250,7 +231,7 @@ pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -
                  do the work in an `async move {{ .. }}`"
             )
         }
-        (Some(ident), _) => return Ok(ident.clone()),
+        (Some(ident), _) => return Some(ident.clone()),
         (None, Some(Literal { lit: Lit::Str(text), .. })) if name != "due" && millis(&text.value()).is_ok() => format!(
             "`{name}` takes a name for a variable; to set how long the lock is leased, write `ttl = \"{}\"`",
             text.value()
@@ -260,7 +241,8 @@ pub(crate) fn binding(Given { name, value }: Given<Expr>, function: &Function) -
         }
         (None, _) => format!("`{name}` takes a name for a variable, as in `{name} = {name}`"),
     };
-    Err(Error::new_spanned(value, message))
+    args.mistakes.under(&value, message);
+    None
 }
 
 /// A value that is still at work when the function returns would go on without the lock.

@@ -1,10 +1,10 @@
 //! Judges the key: a template against the parameters that it may name, or any expression.
 
-use proc_macro2::Span;
+use proc_macro2::{Ident, Span};
 use quote::ToTokens;
 use syn::{Expr, ExprArray};
 
-use crate::args::{Given, Slot};
+use crate::args::Args;
 use crate::function::Function;
 use crate::literal::Literal;
 use crate::mistakes::Mistakes;
@@ -48,54 +48,42 @@ impl Keys {
     }
 }
 
-pub(crate) fn check(
-    key: Slot<Expr>,
-    keys: Slot<Expr>,
-    global: Option<&Given<()>>,
-    function: &Function,
-    mistakes: &mut Mistakes,
-) -> Option<Keys> {
-    if key.is_empty() && keys.is_empty() {
+pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
+    if !args.is_tried("key") && !args.is_tried("keys") {
         let example = example("key");
-        mistakes.missing(format!("`key` is missing: say what is locked, as in `key = {example}`"));
+        args.mistakes.missing(format!("`key` is missing: say what is locked, as in `key = {example}`"));
     }
-    match (key.given(), keys.given()) {
-        (Some(_), Some(keys)) => {
-            mistakes.under(&keys.name, "`key` and `keys` can't be combined; name all keys in `keys`");
+    match (args.value("key"), args.value("keys")) {
+        (Some(_), Some(_)) => {
+            args.refuse("keys", "`key` and `keys` can't be combined; name all keys in `keys`");
             None
         }
-        (Some(key), None) => check_one(key, global, function, mistakes).map(Keys::One),
-        (None, Some(keys)) => check_all(keys, global, function, mistakes),
-        (None, None) => None,
+        (Some(key), None) => check_one("key", key, args, function).map(Keys::One),
+        (None, keys) => check_all(keys?, args, function),
     }
 }
 
-fn check_all(
-    Given { name, value: keys }: Given<Expr>,
-    global: Option<&Given<()>>,
-    function: &Function,
-    mistakes: &mut Mistakes,
-) -> Option<Keys> {
+fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
     match keys {
         Expr::Array(list) if list.elems.is_empty() => {
-            mistakes.under(
+            args.mistakes.under(
                 &list,
                 "`keys` is empty; say what is locked, as in `keys = [\"account:<from>\", \"account:<to>\"]`",
             );
             None
         }
         Expr::Array(list) => {
-            repeated(&list, mistakes);
+            repeated(&list, &mut args.mistakes);
             // All are looked at, so that all mistakes are found.
-            let check = |value| check_one(Given { name: name.clone(), value }, global, function, mistakes);
+            let check = |key| check_one("keys", key, args, function);
             Some(Keys::Listed(list.elems.into_iter().filter_map(check).collect()))
         }
         keys if Literal::of(&keys).is_some() => {
-            mistakes.under(&keys, "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`");
+            args.mistakes.under(&keys, "`keys` takes a list, as in `keys = [\"account:<from>\", \"account:<to>\"]`");
             None
         }
         keys => {
-            check_expression(&keys, global, function, mistakes);
+            check_expression(&keys, args, function);
             Some(Keys::Expression(keys))
         }
     }
@@ -114,32 +102,27 @@ fn repeated(keys: &ExprArray, mistakes: &mut Mistakes) {
 }
 
 /// Judges a key that is no template, or several.
-fn check_expression(key: &Expr, global: Option<&Given<()>>, function: &Function, mistakes: &mut Mistakes) {
-    let unfilled = unfilled::check(key, function, mistakes);
-    if global.is_none()
+fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
+    let unfilled = unfilled::check(key, function, &mut args.mistakes);
+    if args.name("global").is_none()
         && !unfilled
         && let Some(mistake) =
             Varying::of(key, function).mistake(function, |name| format!("format!(\"order:{{{name}}}\")"))
     {
-        mistakes.under(key, mistake);
+        args.mistakes.under(key, mistake);
     }
 }
 
 /// Judges a key under the argument `name`. One that is alone must not both vary and be global; of several, each may be
 /// either.
-fn check_one(
-    Given { name, value: key }: Given<Expr>,
-    global: Option<&Given<()>>,
-    function: &Function,
-    mistakes: &mut Mistakes,
-) -> Option<Key> {
+fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Option<Key> {
     let Some(literal) = Literal::of(&key) else {
-        check_expression(&key, global, function, mistakes);
+        check_expression(&key, args, function);
         return Some(Key::Expression(key));
     };
     let Some(text) = literal.string() else {
         let message = format!("`{name}` takes templates, as in `\"order:<id>\"`, or expressions");
-        mistakes.under(&key, message);
+        args.mistakes.under(&key, message);
         return None;
     };
     let (pieces, mut problems) = template::parse(&text.value(), text.span());
@@ -147,24 +130,24 @@ fn check_one(
         problems.extend(too_long_or_empty(&pieces));
     }
     let unknown: Vec<_> = placeholders(&pieces).flat_map(|placeholder| unknown_names(placeholder, function)).collect();
-    if problems.is_empty() && unknown.is_empty() && global.is_none() {
+    if problems.is_empty() && unknown.is_empty() && args.name("global").is_none() {
         let varying = placeholders(&pieces).map(|placeholder| Varying::of(&placeholder.expr, function)).max();
         problems.extend(varying.unwrap_or(Varying::Never).mistake(function, |name| format!("<{name}>")));
     }
     for problem in problems.into_iter().chain(unknown) {
-        mistakes.under(text, problem);
+        args.mistakes.under(text, problem);
     }
     let by_call = |placeholder: &&Placeholder| Varying::of(&placeholder.expr, function) == Varying::ByCall;
-    let is_written = |global: &&Given<()>| name == "key" && global.name == "global";
-    if let Some(global) = global.filter(is_written)
+    let is_written = |global: &Ident| name == "key" && global == "global";
+    if let Some(global) = args.name("global").filter(is_written)
         && let Some(Placeholder { shown, .. }) = placeholders(&pieces).find(by_call)
     {
         let message = format!(
             "`global` means one lock for all arguments, but the key has the placeholder `{shown}`; remove one of the two"
         );
-        mistakes.under(&global.name, message);
+        args.mistakes.under(&global, message);
     }
-    Some(Key::Template(resolved(pieces, name.span(), function)))
+    Some(Key::Template(resolved(pieces, args.name(name)?.span(), function)))
 }
 
 /// A template names parameters by their spelling.

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use syn::{Expr, Ident, Lit, LitInt};
 
-use crate::args::{Given, Slot};
+use crate::args::Args;
 use crate::duration::{DAY, delays, millis, seems_cron};
 use crate::literal::Literal;
 use crate::mistakes::Mistakes;
@@ -25,11 +25,9 @@ pub(crate) enum Value {
     Expression(Expr),
 }
 
-/// Judges an option if it is a literal.
-pub(crate) fn option(slot: Slot<Expr>, mistakes: &mut Mistakes) -> Option<(Ident, Value)> {
-    let Given { name, value } = slot.given()?;
-    let checked = judge(&name.to_string(), &value).map_err(|message| mistakes.under(&value, message));
-    Some((name, checked.ok()?))
+/// Judges those of these options that are given, and returns each with its name.
+pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
+    names.iter().filter_map(|name| args.name(name).zip(args.checked(name, judge))).collect()
 }
 
 /// Judges the value of the option `name`. An expression is left to the compiler.

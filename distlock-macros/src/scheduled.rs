@@ -7,12 +7,11 @@ use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, quote};
 use syn::{Error, Expr, ItemFn, Signature, parse_quote};
 
-use crate::args::{Args, Given, ScheduleArgs, Slot};
+use crate::args::Args;
 use crate::check::{self, Spec};
 use crate::function::{Function, is_called};
-use crate::mistakes::Mistakes;
 use crate::names::JOB;
-use crate::options::{Value, option};
+use crate::options::{self, Value};
 use crate::{neighbours, params};
 
 /// What the attribute says of the schedule, checked.
@@ -48,22 +47,22 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let misplaced = |_| Error::new(Span::call_site(), "`scheduled` belongs on an `async fn` with a body");
     let mut function: Function = syn::parse2(item).map_err(misplaced)?;
     let mut args = Args::read_as(&JOB, args);
-    let mut mistakes = std::mem::take(&mut args.mistakes);
     if let Some(lock) = function.take_locks().first() {
-        mistakes.under(lock, "this lock would be held between the runs, too; lock a function that the job calls");
+        args.mistakes.under(lock, "this lock would be held between the runs, too; lock a function that the job calls");
     }
     if let Some(second) = function.attrs.iter().find(|attr| is_called(attr, "scheduled")) {
         let message = "a function can have only one schedule; move its work into a plain function, and call that from two scheduled \
                        functions with different keys";
-        mistakes.under(second, message);
+        args.mistakes.under(second, message);
     }
-    let schedule = schedule(std::mem::take(&mut args.schedule), &function, &mut mistakes);
+    let schedule = schedule(&mut args, &function);
     // A job's key may have placeholders, and needs none.
-    args.global = Slot::Filled(Given { name: parse_quote!(scheduled), value: () });
-    if args.key.is_empty() {
-        mistakes.missing("`key` is missing: name the job, as in `key = \"report\"`");
-        args.key = Slot::Spoiled;
+    args.names.insert("global".to_owned(), Some(parse_quote!(scheduled)));
+    if !args.is_tried("key") {
+        args.mistakes.missing("`key` is missing: name the job, as in `key = \"report\"`");
+        args.spoil("key");
     }
+    let mut mistakes = std::mem::take(&mut args.mistakes);
     let spec = check::check(args, &function).map_err(|error| mistakes.push(error)).ok();
     check::bindings(spec.iter(), schedule.as_ref().and_then(|schedule| schedule.due.as_ref()), &mut mistakes);
     // Each part is missing only after a mistake.
@@ -90,30 +89,27 @@ fn signature(sig: &Signature) -> syn::Result<()> {
     }
 }
 
-fn schedule(args: ScheduleArgs, function: &Function, mistakes: &mut Mistakes) -> Option<Schedule> {
-    let options = [option(args.start_within, mistakes), option(args.attempts, mistakes)];
-    let due = check::checked(args.due, |due| check::binding(due, function), mistakes);
-    let times = times(args.every, args.cron, args.tz, mistakes)?;
-    Some(Schedule { times, options: options.into_iter().flatten().collect(), due })
+fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
+    let options = options::check(args, &["start_within", "attempts"]);
+    let due = check::binding(args, "due", function);
+    Some(Schedule { times: times(args)?, options, due })
 }
 
-fn times(every: Slot<Expr>, cron: Slot<Expr>, tz: Slot<Expr>, mistakes: &mut Mistakes) -> Option<Times> {
-    match (every, cron, tz.given()) {
-        (Slot::Empty, Slot::Empty, _) => {
-            mistakes.missing("the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`");
+fn times(args: &mut Args) -> Option<Times> {
+    match (args.value("every"), args.value("cron"), args.value("tz")) {
+        _ if !args.is_tried("every") && !args.is_tried("cron") => {
+            args.mistakes.missing("the schedule is missing: write `every = \"1h\"` or `cron = \"0 2 * * *\"`");
         }
-        (Slot::Filled(_), Slot::Filled(cron), _) => {
-            mistakes.under(&cron.name, "`every` and `cron` can't be combined; keep one of them");
+        (Some(_), Some(_), _) => args.refuse("cron", "`every` and `cron` can't be combined; keep one of them"),
+        (Some(_), _, Some(_)) => {
+            args.refuse("tz", "`every` counts from 1970 in UTC; for a local time, write `cron` in its place");
         }
-        (Slot::Filled(_), _, Some(tz)) => {
-            mistakes.under(&tz.name, "`every` counts from 1970 in UTC; for a local time, write `cron` in its place");
+        (_, Some(expression), tz) => {
+            cron::check(args);
+            let tz = tz.unwrap_or_else(|| parse_quote!("UTC"));
+            return Some(Times::Cron { expression: Box::new(expression), tz: Box::new(tz) });
         }
-        (_, Slot::Filled(expression), tz) => {
-            let tz = tz.map_or_else(|| parse_quote!("UTC"), |tz| tz.value);
-            cron::check(&expression, &tz, mistakes);
-            return Some(Times::Cron { expression: Box::new(expression.value), tz: Box::new(tz) });
-        }
-        (every, ..) => return option(every, mistakes).map(|(_, period)| Times::Every(period)),
+        _ => return args.checked("every", options::judge).map(Times::Every),
     }
     None
 }

@@ -19,26 +19,26 @@ pub(crate) enum Word {
 }
 
 /// The words of one option.
-struct Words {
-    option: &'static str,
+pub(crate) struct Words {
+    pub(crate) option: &'static str,
     listed: &'static str,
     /// Each with what it stands for, and with what other libraries, and habit, call that.
     known: &'static [(&'static str, Word, &'static [&'static str])],
 }
 
-const ON_LOST: Words = Words {
+pub(crate) const ON_LOST: Words = Words {
     option: "on_lost",
     listed: "`cancel` or `finish`",
     known: &[("cancel", Word::Cancel, &[]), ("finish", Word::Finish, &[])],
 };
 
-const ON_DROP: Words = Words {
+pub(crate) const ON_DROP: Words = Words {
     option: "on_drop",
     listed: "`cancel` or `finish`",
     known: &[("cancel", Word::Cancel, &["abort", "stop"]), ("finish", Word::Finish, &["complete", "detach", "spawn"])],
 };
 
-const RELEASE: Words = Words {
+pub(crate) const RELEASE: Words = Words {
     option: "release",
     listed: "`confirmed` or `background`",
     known: &[
@@ -47,7 +47,7 @@ const RELEASE: Words = Words {
     ],
 };
 
-const MODE: Words = Words {
+pub(crate) const MODE: Words = Words {
     option: "mode",
     listed: "`exclusive`, `read` or `write`",
     known: &[
@@ -58,29 +58,13 @@ const MODE: Words = Words {
     ],
 };
 
-pub(crate) fn on_lost(value: &Expr) -> Result<Word, String> {
-    ON_LOST.judge(value)
-}
-
-pub(crate) fn on_drop(value: &Expr) -> Result<Word, String> {
-    ON_DROP.judge(value)
-}
-
-pub(crate) fn release(value: &Expr) -> Result<Word, String> {
-    RELEASE.judge(value)
-}
-
-pub(crate) fn mode(value: &Expr) -> Result<Word, String> {
-    MODE.judge(value)
-}
-
 /// The mode that goes by `name`, here or elsewhere.
 pub(crate) fn mode_called(name: &str) -> Option<&'static str> {
     MODE.called(name)
 }
 
 impl Words {
-    fn judge(&self, value: &Expr) -> Result<Word, String> {
+    pub(crate) fn judge(&self, value: &Expr) -> Result<Word, String> {
         let path = match value {
             Expr::Path(path) => Some(&path.path),
             _ => None,

@@ -1,23 +1,18 @@
 //! Checks `cron` and `tz` if they are literals. Other values are checked when the schedule starts.
 
-use syn::Expr;
-
-use crate::args::Given;
-use crate::mistakes::Mistakes;
+use crate::args::Args;
 
 #[cfg(not(feature = "cron"))]
-pub(super) fn check(cron: &Given<Expr>, _: &Expr, mistakes: &mut Mistakes) {
-    mistakes.under(&cron.name, "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`");
+pub(super) fn check(args: &mut Args) {
+    args.refuse("cron", "`cron` needs the Cargo feature `cron` of distlock; turn it on, or write `every`");
 }
 
 #[cfg(feature = "cron")]
-pub(super) fn check(cron: &Given<Expr>, tz: &Expr, mistakes: &mut Mistakes) {
-    for (value, judge) in [(&cron.value, expression as fn(&str) -> Result<(), String>), (tz, zone)] {
-        if let Some(Err(message)) =
-            crate::literal::Literal::of(value).map(|text| judge(&text.text().unwrap_or_default()))
-        {
-            mistakes.under(value, message);
-        }
+pub(super) fn check(args: &mut Args) {
+    for (name, judge) in [("cron", expression as fn(&str) -> Result<(), String>), ("tz", zone)] {
+        args.checked(name, |_, value| {
+            crate::literal::Literal::of(value).map_or(Ok(()), |text| judge(&text.text().unwrap_or_default()))
+        });
     }
 }
 
