@@ -3,9 +3,10 @@
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, Type, parse_quote};
+use syn::{Attribute, FnArg, Pat, PatIdent, PatType, Signature, parse_quote};
 
 use crate::mentions::Mentions;
+use crate::types::last_segment;
 
 /// A parameter other than `self`.
 #[derive(Clone)]
@@ -250,10 +251,7 @@ pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
 pub(crate) fn certain_bindings(typed: &PatType) -> Vec<Ident> {
     let mut names = bindings(&typed.pat);
     let alone = matches!(&*typed.pat, Pat::Ident(pat) if pat.subpat.is_none());
-    let ty = match &*typed.ty {
-        Type::Path(ty) => ty.path.segments.last().map(|last| &last.ident),
-        _ => None,
-    };
+    let ty = last_segment(&typed.ty).map(|last| &last.ident);
     names.retain(|name| !is_capital(name) || (alone && ty != Some(name)));
     names
 }

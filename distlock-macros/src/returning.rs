@@ -5,13 +5,14 @@ use quote::{ToTokens, format_ident, quote_spanned};
 use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{
-    Block, Expr, ExprGroup, ExprParen, FnArg, GenericArgument, Local, Pat, PathArguments, PathSegment, ReturnType,
-    Signature, Stmt, Type, TypeParamBound,
+    Block, Expr, ExprGroup, ExprParen, FnArg, GenericArgument, Local, Pat, PathSegment, ReturnType, Signature, Stmt,
+    Type,
 };
 
 use crate::hygiene::map_group;
 use crate::mentions::Mentions;
 use crate::params;
+use crate::types::{arguments, last_segment, traits};
 
 /// How a function makes its future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,25 +55,19 @@ fn declared(output: &ReturnType) -> Option<&Type> {
 
 fn future(ty: &Type) -> Option<(Shape, &Type)> {
     match bare(ty) {
-        Type::ImplTrait(opaque) => Some((Shape::Opaque, future_bound(&opaque.bounds)?)),
-        Type::Path(ty) => boxed(ty.path.segments.last()?).map(|output| (Shape::Boxed, output)),
-        _ => None,
+        ty @ Type::ImplTrait(_) => Some((Shape::Opaque, future_bound(ty)?)),
+        ty => Some((Shape::Boxed, boxed(last_segment(ty)?)?)),
     }
 }
 
 /// `Pin<Box<..>>`, or the aliases of the crate `futures`.
 fn boxed(last: &PathSegment) -> Option<&Type> {
-    let inner = arguments(last).last();
+    let inner = type_arguments(last).last();
     match last.ident.to_string().as_str() {
         "BoxFuture" | "LocalBoxFuture" => inner,
         "Pin" => {
-            let Type::Path(pointer) = bare(inner?) else { return None };
-            let pointer = pointer.path.segments.last().filter(|last| last.ident == "Box")?;
-            match bare(arguments(pointer).next()?) {
-                Type::TraitObject(object) => future_bound(&object.bounds),
-                Type::ImplTrait(opaque) => future_bound(&opaque.bounds),
-                _ => None,
-            }
+            let pointer = last_segment(bare(inner?)).filter(|last| last.ident == "Box")?;
+            future_bound(bare(type_arguments(pointer).next()?))
         }
         _ => None,
     }
@@ -87,27 +82,18 @@ pub(crate) fn bare(ty: &Type) -> &Type {
     }
 }
 
-fn arguments(segment: &PathSegment) -> impl DoubleEndedIterator<Item = &Type> {
-    let arguments = match &segment.arguments {
-        PathArguments::AngleBracketed(arguments) => Some(&arguments.args),
-        _ => None,
-    };
-    arguments.into_iter().flatten().filter_map(|argument| match argument {
+fn type_arguments(segment: &PathSegment) -> impl Iterator<Item = &Type> {
+    arguments(segment).filter_map(|argument| match argument {
         GenericArgument::Type(ty) => Some(ty),
         _ => None,
     })
 }
 
 /// The output of a bound `Future<Output = T>`, if there is such a bound.
-fn future_bound<'a>(bounds: impl IntoIterator<Item = &'a TypeParamBound>) -> Option<&'a Type> {
-    bounds.into_iter().find_map(|bound| {
-        let TypeParamBound::Trait(bound) = bound else { return None };
-        let last = bound.path.segments.last().filter(|last| last.ident == "Future")?;
-        let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
-        arguments.args.iter().find_map(|argument| match argument {
-            GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
-            _ => None,
-        })
+fn future_bound(ty: &Type) -> Option<&Type> {
+    traits(ty).filter(|last| last.ident == "Future").flat_map(arguments).find_map(|argument| match argument {
+        GenericArgument::AssocType(assoc) if assoc.ident == "Output" => Some(&assoc.ty),
+        _ => None,
     })
 }
 

@@ -2,7 +2,7 @@
 
 use proc_macro2::Ident;
 use syn::punctuated::Punctuated;
-use syn::{GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound, TypeReference};
+use syn::{GenericArgument, Path, PathArguments, PathSegment, Token, Type, TypeInfer, TypeParamBound};
 
 // Input:
 //     Result<impl Iterator<Item = u8>, Error>
@@ -38,29 +38,43 @@ pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
         "FuturesUnordered",
     ];
     const TRAITS: &[&str] = &["Future", "FusedFuture", "TryFuture", "Stream", "FusedStream", "TryStream"];
-    let mut found = None;
-    each(&mut ty.clone(), &mut |ty| {
-        let named = match ty {
-            Type::Path(ty) => last_of(&ty.path, TYPES),
-            Type::ImplTrait(opaque) => traits(&opaque.bounds).find_map(|path| last_of(path, TRAITS)),
-            Type::TraitObject(object) => traits(&object.bounds).find_map(|path| last_of(path, TRAITS)),
-            _ => None,
-        };
-        found = found.take().or(named);
-    });
-    found
+    parts(ty).iter().find_map(|ty| {
+        let of_type = last_segment(ty).filter(|last| is_one_of(last, TYPES));
+        let last = of_type.or_else(|| traits(ty).find(|last| is_one_of(last, TRAITS)))?;
+        Some(last.ident.clone())
+    })
 }
 
-fn last_of(path: &Path, names: &[&str]) -> Option<Ident> {
-    let last = &path.segments.last()?.ident;
-    names.iter().any(|name| last == name).then(|| last.clone())
+fn is_one_of(segment: &PathSegment, names: &[&str]) -> bool {
+    names.iter().any(|name| segment.ident == name)
 }
 
-fn traits(bounds: &Punctuated<TypeParamBound, Token![+]>) -> impl Iterator<Item = &Path> {
-    bounds.iter().filter_map(|bound| match bound {
-        TypeParamBound::Trait(bound) => Some(&bound.path),
+/// The end of the path, if the type is one.
+pub(crate) fn last_segment(ty: &Type) -> Option<&PathSegment> {
+    let Type::Path(ty) = ty else { return None };
+    ty.path.segments.last()
+}
+
+/// The end of each trait's path, if the type is an `impl Trait` or a `dyn Trait`.
+pub(crate) fn traits(ty: &Type) -> impl Iterator<Item = &PathSegment> {
+    let bounds = match ty {
+        Type::ImplTrait(opaque) => Some(&opaque.bounds),
+        Type::TraitObject(object) => Some(&object.bounds),
+        _ => None,
+    };
+    bounds.into_iter().flatten().filter_map(|bound| match bound {
+        TypeParamBound::Trait(bound) => bound.path.segments.last(),
         _ => None,
     })
+}
+
+/// What stands in angle brackets.
+pub(crate) fn arguments(segment: &PathSegment) -> impl Iterator<Item = &GenericArgument> {
+    let arguments = match &segment.arguments {
+        PathArguments::AngleBracketed(arguments) => Some(&arguments.args),
+        _ => None,
+    };
+    arguments.into_iter().flatten()
 }
 
 // Input:
@@ -71,67 +85,52 @@ fn traits(bounds: &Punctuated<TypeParamBound, Token![+]>) -> impl Iterator<Item 
 //
 /// The name of a database's transaction that the function shares with its caller. One that it owns, it has to commit itself.
 pub(crate) fn transaction(ty: &Type) -> Option<Ident> {
-    let (mut found, mut is_shared) = (None, false);
-    each(&mut ty.clone(), &mut |ty| match &*ty {
-        Type::Reference(_) => is_shared = true,
-        Type::Path(ty) => {
-            is_shared |= last_of(&ty.path, &["Arc", "Rc"]).is_some();
-            if let Some(last) = ty.path.segments.last().filter(|last| is_shared && is_transaction(last)) {
-                found.get_or_insert_with(|| last.ident.clone());
-            }
-        }
-        _ => {}
-    });
-    found
+    let is_pointer = |ty: &Type| {
+        matches!(ty, Type::Reference(_)) || last_segment(ty).is_some_and(|last| is_one_of(last, &["Arc", "Rc"]))
+    };
+    let parts = parts(ty);
+    let shared = parts.iter().skip_while(|ty| !is_pointer(ty));
+    shared.filter_map(last_segment).find(|last| is_transaction(last)).map(|last| last.ident.clone())
 }
 
 /// Many applications have a `Transaction` of their own, but that has no lifetime, or a name such as `SignedTransaction`.
-fn is_transaction(PathSegment { ident, arguments }: &PathSegment) -> bool {
+fn is_transaction(segment: &PathSegment) -> bool {
     const DATABASES: &[&str] = &["", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite"];
-    let has_lifetime = matches!(arguments, PathArguments::AngleBracketed(list) if matches!(list.args.first(), Some(GenericArgument::Lifetime(_))));
-    let name = ident.to_string();
+    let has_lifetime = matches!(arguments(segment).next(), Some(GenericArgument::Lifetime(_)));
+    let name = segment.ident.to_string();
     let database = ["Transaction", "Tx", "Txn"].iter().find_map(|end| name.strip_suffix(end));
     // That of SeaORM has no lifetime.
     name == "DatabaseTransaction" || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
 }
 
 /// The first reference in what a function saves: in the `Ok` of a `Result`, or in any other type.
-pub(crate) fn saved_reference(returned: &Type) -> Option<TypeReference> {
-    let mut saved = match returned {
-        Type::Path(path) => match path.path.segments.last()? {
-            PathSegment { ident, arguments: PathArguments::AngleBracketed(arguments), .. } if ident == "Result" => {
-                match arguments.args.first()? {
-                    GenericArgument::Type(ty) => ty.clone(),
-                    _ => return None,
-                }
-            }
-            _ => returned.clone(),
-        },
-        _ => returned.clone(),
-    };
-    let mut found = None;
-    each(&mut saved, &mut |ty| {
-        if let (None, Type::Reference(reference)) = (&found, &ty) {
-            found = Some(reference.clone());
+pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
+    let saved = match last_segment(returned) {
+        Some(PathSegment { ident, arguments: PathArguments::AngleBracketed(list) }) if ident == "Result" => {
+            let GenericArgument::Type(ty) = list.args.first()? else { return None };
+            ty
         }
-    });
-    found
+        _ => returned,
+    };
+    parts(saved).into_iter().find(|ty| matches!(ty, Type::Reference(_)))
 }
 
 /// Whether the type has a reference or a lifetime argument that isn't `'static`.
 pub(crate) fn borrows(ty: &Type) -> bool {
     let is_borrow =
         |argument: &GenericArgument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static");
-    let has_borrow = |segment: &PathSegment| matches!(&segment.arguments, PathArguments::AngleBracketed(list) if list.args.iter().any(is_borrow));
-    let mut found = false;
-    each(&mut ty.clone(), &mut |ty| {
-        found |= match ty {
-            Type::Reference(reference) => reference.lifetime.as_ref().is_none_or(|it| it.ident != "static"),
-            Type::Path(ty) => ty.path.segments.iter().any(has_borrow),
-            _ => false,
-        };
-    });
-    found
+    parts(ty).iter().any(|ty| match ty {
+        Type::Reference(reference) => reference.lifetime.as_ref().is_none_or(|it| it.ident != "static"),
+        Type::Path(ty) => ty.path.segments.iter().flat_map(arguments).any(is_borrow),
+        _ => false,
+    })
+}
+
+/// The type, and then each type inside it.
+fn parts(ty: &Type) -> Vec<Type> {
+    let mut parts = Vec::new();
+    each(&mut ty.clone(), &mut |ty| parts.push(ty.clone()));
+    parts
 }
 
 /// Shows `visit` the type, and then each type inside what that has left. What a closure returns is not inside.
