@@ -2,13 +2,12 @@
 
 use proc_macro2::{Group, Ident, TokenStream, TokenTree};
 use quote::ToTokens;
-use syn::FnArg;
 
 use crate::check::Spec;
 use crate::function::Function;
 use crate::mistakes::Mistakes;
 use crate::returning::Shape;
-use crate::types;
+use crate::{params, types};
 
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
 
@@ -24,20 +23,15 @@ pub(crate) fn check(function: &Function, mistakes: &mut Mistakes) {
     if function.shape != Shape::Async && !output.replace("'static", "").contains('\'') {
         return;
     }
-    for input in &function.sig.inputs {
-        match input {
-            FnArg::Receiver(receiver) => {
-                let text = receiver.to_token_stream().to_string();
-                if text.contains('&') && !text.contains("'static") {
-                    mistakes.under(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
-                }
-            }
-            FnArg::Typed(typed) if types::borrows(&typed.ty) => {
-                let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
-                mistakes.under(&typed.ty, format!("{WHY} this argument; {fix}"));
-            }
-            FnArg::Typed(_) => {}
+    if let Some(receiver) = function.sig.receiver() {
+        let text = receiver.to_token_stream().to_string();
+        if text.contains('&') && !text.contains("'static") {
+            mistakes.under(receiver, format!("{WHY} `self`; write `self: Arc<Self>`"));
         }
+    }
+    for typed in params::typed(&function.sig).filter(|typed| types::borrows(&typed.ty)) {
+        let fix = "take an owned value, such as a `String`, a `Vec<T>` or an `Arc<T>`";
+        mistakes.under(&typed.ty, format!("{WHY} this argument; {fix}"));
     }
 }
 

@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::ext::IdentExt;
 use syn::spanned::Spanned;
-use syn::{FnArg, Path, ReturnType, Type, parse_quote};
+use syn::{Path, ReturnType, Type, parse_quote};
 
 use crate::call::{self, private};
 use crate::check::Spec;
@@ -183,10 +183,8 @@ fn rollback_warning(function: &Function, spec: &Spec) -> Option<TokenStream> {
     if !spec.is_idempotent() || spec.lease.is_some() {
         return None;
     }
-    let (transaction, attrs) = function.sig.inputs.iter().find_map(|input| match input {
-        FnArg::Typed(parameter) => Some((types::transaction(&parameter.ty)?, &parameter.attrs)),
-        FnArg::Receiver(_) => None,
-    })?;
+    let (transaction, attrs) =
+        params::typed(&function.sig).find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
     let (place, private) = (transaction.span(), private(&spec.krate, transaction.span()));
     let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
     Some(quote_spanned!(place=> #(#allowed)* #private::result_survives_rollback();))

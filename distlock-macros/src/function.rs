@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, TokenStreamExt, quote};
 use syn::ext::IdentExt;
 use syn::parse::{Parse, ParseStream};
-use syn::{AttrStyle, Attribute, Error, FnArg, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token};
+use syn::{AttrStyle, Attribute, Error, LitStr, Meta, Pat, Signature, Token, Visibility, braced, token};
 
 use crate::hygiene;
 use crate::params;
@@ -77,10 +77,7 @@ impl Function {
     }
 
     fn bindings(&self) -> impl Iterator<Item = Ident> {
-        let params = self.sig.inputs.iter().flat_map(|input| match input {
-            FnArg::Typed(typed) => params::certain_bindings(typed),
-            FnArg::Receiver(_) => Vec::new(),
-        });
+        let params = params::typed(&self.sig).flat_map(params::certain_bindings);
         let hidden = self.hidden.iter().flat_map(|(_, pat)| params::bindings(pat));
         params.chain(hidden.filter(|name| !params::is_capital(name)))
     }
@@ -98,12 +95,8 @@ impl Function {
 
     /// Whether several parameters have the name, told apart by macro hygiene alone, or not at all.
     pub(crate) fn is_ambiguous(&self, name: &str) -> bool {
-        let typed = self.sig.inputs.iter().filter_map(|input| match input {
-            FnArg::Typed(typed) => Some(typed),
-            FnArg::Receiver(_) => None,
-        });
         // Of parameters under `#[cfg]` one may be there in place of another.
-        let kept = typed.filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
+        let kept = params::typed(&self.sig).filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
         kept.flat_map(params::certain_bindings).filter(|binding| binding == name).count() > 1
     }
 
@@ -115,8 +108,7 @@ impl Function {
     }
 
     pub(crate) fn has_params(&self) -> bool {
-        let typed = |input: &FnArg| matches!(input, FnArg::Typed(_));
-        self.sig.inputs.iter().any(typed)
+        params::typed(&self.sig).next().is_some()
     }
 
     pub(crate) fn has_generic(&self, name: &str) -> bool {

@@ -7,7 +7,7 @@
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use quote::{TokenStreamExt, quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{Attribute, FnArg, Pat, Path};
+use syn::{Attribute, Pat, Path};
 
 use crate::call::private;
 use crate::check::Spec;
@@ -53,10 +53,8 @@ fn moves_an_argument(instrument: &Attribute) -> bool {
 }
 
 fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Option<Span> {
-    function.sig.inputs.iter().find_map(|input| match input {
-        FnArg::Typed(typed) if function.sig.asyncness.is_some() && needs_whole(&typed.pat) => Some(typed.pat.span()),
-        _ => None,
-    })
+    function.sig.asyncness?;
+    params::typed(&function.sig).find(|typed| needs_whole(&typed.pat)).map(|typed| typed.pat.span())
 }
 
 /// Returns the parameters that move into the body, and the code of a warning if a foreign attribute sees names of ours in their place.

@@ -18,6 +18,14 @@ pub(crate) struct Param {
     pat: Pat,
 }
 
+/// The parameters other than `self`.
+pub(crate) fn typed(sig: &Signature) -> impl Iterator<Item = &PatType> {
+    sig.inputs.iter().filter_map(|input| match input {
+        FnArg::Typed(typed) => Some(typed),
+        FnArg::Receiver(_) => None,
+    })
+}
+
 // Input:
 //     (&mut self, id: u64, mut total: Cents, (from, _): Pair, _: Audit, _log: Log)
 //

@@ -5,8 +5,7 @@ use quote::{ToTokens, format_ident, quote_spanned};
 use syn::ext::IdentExt;
 use syn::parse::Parser;
 use syn::{
-    Block, Expr, ExprGroup, ExprParen, FnArg, GenericArgument, Local, Pat, PathSegment, ReturnType, Signature, Stmt,
-    Type,
+    Block, Expr, ExprGroup, ExprParen, GenericArgument, Local, Pat, PathSegment, ReturnType, Signature, Stmt, Type,
 };
 
 use crate::hygiene::map_group;
@@ -152,12 +151,9 @@ pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> 
 
 /// The parameters that are names.
 fn names(sig: &Signature) -> impl Iterator<Item = &Ident> {
-    sig.inputs.iter().filter_map(|input| match input {
-        FnArg::Typed(typed) => match &*typed.pat {
-            Pat::Ident(pat) => Some(&pat.ident),
-            _ => None,
-        },
-        FnArg::Receiver(_) => None,
+    params::typed(sig).filter_map(|typed| match &*typed.pat {
+        Pat::Ident(pat) => Some(&pat.ident),
+        _ => None,
     })
 }
 

@@ -1,10 +1,11 @@
 //! What makes the key of one call differ from that of another.
 
 use quote::ToTokens;
-use syn::{Expr, FnArg, Pat, Type};
+use syn::{Expr, Pat, PatType, Type};
 
 use crate::function::Function;
 use crate::mentions::Mentions;
+use crate::params;
 use crate::returning::bare;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,11 +50,10 @@ impl Varying {
 /// there is none.
 fn likely_id(function: &Function) -> Option<String> {
     let by_name = function.names().into_iter().find(|name| name == "id" || name.ends_with("_id"));
-    by_name.or_else(|| function.sig.inputs.iter().find_map(by_type))
+    by_name.or_else(|| params::typed(&function.sig).find_map(by_type))
 }
 
-fn by_type(param: &FnArg) -> Option<String> {
-    let FnArg::Typed(typed) = param else { return None };
+fn by_type(typed: &PatType) -> Option<String> {
     let Pat::Ident(pat) = &*typed.pat else { return None };
     let name = pat.ident.to_string();
     (is_id(&typed.ty) && !name.starts_with('_')).then_some(name)
