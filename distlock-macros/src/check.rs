@@ -48,13 +48,19 @@ pub(crate) struct Spec {
     pub(crate) at_most_once: Option<AtMostOnce>,
     /// The name `on_drop`, if its value is `finish`.
     pub(crate) finish_on_drop: Option<Ident>,
+    /// Those of the attributes below this one. Only the first attribute has any.
+    pub(crate) lower: Vec<Spec>,
 }
 
 impl Spec {
+    /// This one and those below it.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Spec> {
+        [self].into_iter().chain(&self.lower)
+    }
+
     /// The names that are used before the body runs.
     pub(crate) fn mentions(&self) -> Mentions {
-        let mut mentions = Mentions::default();
-        mentions.add(self.manager.to_token_stream());
+        let mut mentions = Mentions::of(self.manager.to_token_stream());
         mentions.add(self.name.to_token_stream());
         mentions.add(self.fingerprint.to_token_stream());
         if let Keys::Expression(keys) = &self.keys {
@@ -81,12 +87,15 @@ impl Spec {
         is_idempotent(&self.options)
     }
 
-    /// The names that its arguments use.
-    pub(crate) fn all_mentions(&self) -> Mentions {
-        let mut mentions = self.mentions();
-        mentions.add(self.or_else.to_token_stream());
-        mentions.add(self.at_most_once.as_ref().and_then(|options| options.recover.as_ref()).to_token_stream());
-        mentions
+    /// The parameters that our arguments or another attribute use. The compiler must not call them unused.
+    pub(crate) fn used(&self, function: &Function) -> Mentions {
+        let mut used = Mentions::of(function.used_by_others());
+        for spec in self.all() {
+            used.extend(spec.mentions());
+            used.add(spec.or_else.to_token_stream());
+            used.add(spec.at_most_once.as_ref().and_then(|options| options.recover.as_ref()).to_token_stream());
+        }
+        used
     }
 }
 
@@ -126,6 +135,7 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
             Some(Word::Finish) => args.name("on_drop"),
             _ => None,
         },
+        lower: Vec::new(),
     };
     args.mistakes.or(spec)
 }

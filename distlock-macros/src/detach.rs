@@ -12,8 +12,8 @@ use crate::{params, types};
 const WHY: &str = "with `on_drop = finish` the function may outlive its caller, so it can't borrow";
 
 /// The first `on_drop = finish` among the attributes of a function. It applies to all of them.
-pub(crate) fn requested<'a>(spec: &'a Spec, lower: &'a [Spec]) -> Option<&'a Ident> {
-    [spec].into_iter().chain(lower).find_map(|spec| spec.finish_on_drop.as_ref())
+pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
+    spec.all().find_map(|spec| spec.finish_on_drop.as_ref())
 }
 
 /// Reports each parameter that visibly borrows. The compiler finds the others.

@@ -44,18 +44,18 @@ use crate::{detach, neighbours, types};
 // future does not await: see `begin`. A blocking one calls `run_blocking`, with `synchronous(move || { .. })` for the async block.
 // What we bind has names that nobody has, since a pattern may also be a unit struct or a
 // constant of that name.
-pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> TokenStream {
-    let used = used(&function, spec, lower);
-    let on_drop = detach::requested(spec, lower);
-    let (params, warning) = neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec, lower));
+pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
+    let used = spec.used(&function);
+    let on_drop = detach::requested(spec);
+    let (params, warning) = neighbours::params(&mut function, &spec.krate, neighbours::rule_of_lock(spec));
     let seen = params::seen(&params, &function.hidden);
     let output = output(&function);
     let mut leases = Vec::new();
-    for spec in [spec].into_iter().chain(lower) {
+    for spec in spec.all() {
         leases.push(bind_leases(&mut function, spec));
     }
     let mut inner = match function.shape {
-        Shape::Async | Shape::Blocking => block(&function, &params, &used, spec, lower),
+        Shape::Async | Shape::Blocking => block(&function, &params, &used, spec),
         Shape::Opaque | Shape::Boxed => begin(&function, &params, &used, &spec.krate, on_drop.is_some()),
     };
     if on_drop.is_some() {
@@ -63,7 +63,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
     }
     // The gates stand inside all locks. So a lock that is refused leaves no doubt.
     let gated = gated(&function, &seen, &spec.krate);
-    for (number, (spec, leases)) in [spec].into_iter().chain(lower).zip(&mut leases).enumerate() {
+    for (number, (spec, leases)) in spec.all().zip(&mut leases).enumerate() {
         if let Some(options) = &spec.at_most_once {
             let source = format_ident!("__distlock_gate{number}", span = Span::mixed_site());
             inner = gated.around(&inner, spec, options, &source);
@@ -71,7 +71,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, lower: &[Spec]) -> Tok
         }
     }
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
-    let nested = lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
+    let nested = spec.lower.iter().zip(leases.iter().skip(1)).rev().fold(inner, |inner, (spec, leases)| {
         let (call, run) = locked(&function, &seen, spec, leases, &inner, on_drop.is_some());
         let call = quote_spanned!(output=> { #call #run #awaited });
         match function.shape {
@@ -241,11 +241,11 @@ pub(crate) fn output(function: &Function) -> Span {
 ///
 /// The user's braces are kept around the user's code: their edition says when the last expression's temporaries are
 /// dropped, which must be before the parameters are.
-fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec, lower: &[Spec]) -> TokenStream {
+fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
     let declared = declared(&sig.output, &spec.krate);
-    let leases = [spec].into_iter().chain(lower).map(|spec| {
+    let leases = spec.all().map(|spec| {
         let (mixed, private) = (Span::mixed_site(), private(&spec.krate, Span::mixed_site()));
         let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
         let (lease_source, token_source) = (lease.iter().map(source), token.iter().map(source));
@@ -337,14 +337,4 @@ pub(crate) fn declared(output: &ReturnType, krate: &Path) -> TokenStream {
             return __distlock_return;
         };
     }
-}
-
-/// The parameters that our arguments or another attribute use. The compiler must not call them unused.
-fn used(function: &Function, spec: &Spec, lower: &[Spec]) -> Mentions {
-    let mut used = spec.all_mentions();
-    for spec in lower {
-        used.extend(spec.all_mentions());
-    }
-    used.add(function.used_by_others());
-    used
 }

@@ -74,8 +74,7 @@ impl Gated<'_> {
         let mixed = Span::mixed_site();
         let place = mixed.located_at(recover.span());
         let private = private(&spec.krate, place);
-        let mut mentions = Mentions::default();
-        mentions.add(quote_spanned!(mixed=> #recover));
+        let mentions = Mentions::of(quote_spanned!(mixed=> #recover));
         let is_used = |name: &&Ident| mentions.contains(&name.to_string());
         let lease = spec.lease.iter().filter(is_used);
         let token = spec.fencing_token.iter().filter(is_used);

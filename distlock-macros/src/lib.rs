@@ -75,18 +75,18 @@ fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     // The attributes below this one are judged here, and so must not be left to be judged again.
     let kept = if lower.is_empty() { item.clone() } else { function.to_token_stream() };
     match check(args.clone(), lower, &function) {
-        Ok((spec, lower)) => {
+        Ok(spec) => {
             let krate = &spec.krate;
-            let needs_whole = neighbours::rule_of_lock(&spec, &lower);
+            let needs_whole = neighbours::rule_of_lock(&spec);
             let reordered = neighbours::reordered(item, quote!(#krate::distributed_lock), args, needs_whole);
-            reordered.unwrap_or_else(|| expand::expand(function, &spec, &lower))
+            reordered.unwrap_or_else(|| expand::expand(function, &spec))
         }
         Err(error) => failed(error, kept),
     }
 }
 
 /// Judges this attribute and those below it.
-fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn::Result<(Spec, Vec<Spec>)> {
+fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn::Result<Spec> {
     let check = |args| {
         let mut args = Args::read(args);
         blocking::check(&mut args, function);
@@ -98,11 +98,12 @@ fn check(args: TokenStream, lower: Vec<TokenStream>, function: &Function) -> syn
     check::returned(function, &mut mistakes);
     match check(args) {
         Ok(spec) => {
-            check::bindings([&spec].into_iter().chain(&lower), None, &mut mistakes);
-            if detach::requested(&spec, &lower).is_some() {
+            let spec = Spec { lower, ..spec };
+            check::bindings(spec.all(), None, &mut mistakes);
+            if detach::requested(&spec).is_some() {
                 detach::check(function, &mut mistakes);
             }
-            mistakes.or((spec, lower))
+            mistakes.or(spec)
         }
         Err(mut error) => {
             error.extend(mistakes.or(()).err());

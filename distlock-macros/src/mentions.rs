@@ -26,6 +26,12 @@ struct Place<'a> {
 }
 
 impl Mentions {
+    pub(crate) fn of(tokens: TokenStream) -> Mentions {
+        let mut mentions = Mentions::default();
+        mentions.add(tokens);
+        mentions
+    }
+
     pub(crate) fn add(&mut self, tokens: TokenStream) {
         self.read(&flat(tokens), Place::default());
     }

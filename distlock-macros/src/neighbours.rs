@@ -19,8 +19,8 @@ use crate::params::{self, Param};
 type NeedsWhole = fn(&Pat) -> bool;
 
 /// A body that may outlive its caller needs what its patterns leave out or borrow. That may be a guard, or a temporary file.
-pub(crate) fn rule_of_lock(spec: &Spec, lower: &[Spec]) -> NeedsWhole {
-    if detach::requested(spec, lower).is_some() { params::leaves_a_rest } else { |_| false }
+pub(crate) fn rule_of_lock(spec: &Spec) -> NeedsWhole {
+    if detach::requested(spec).is_some() { params::leaves_a_rest } else { |_| false }
 }
 
 // Input:

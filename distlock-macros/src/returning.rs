@@ -188,9 +188,7 @@ pub(crate) fn bind_lease(
 ) -> (TokenStream, Vec<Ident>) {
     let mut sources = Vec::new();
     let body = in_async_blocks(body, &mut |block| {
-        let mut mentions = Mentions::default();
-        mentions.add(block.inner());
-        if !mentions.contains(&lease.to_string()) {
+        if !Mentions::of(block.inner()).contains(&lease.to_string()) {
             return block.tokens();
         }
         let mixed = Span::mixed_site();

@@ -37,13 +37,11 @@ use crate::params::{self, Param};
 //     }
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
     let (mixed, krate) = (Span::mixed_site(), &spec.krate);
-    let mut used = spec.all_mentions();
-    used.add(function.used_by_others());
+    let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
     let call = call::bind(&function, &params, spec, false);
     let (make_schedule, due) = (make_schedule(schedule, krate), schedule.due.as_slice());
-    let mut of_schedule = Mentions::default();
-    of_schedule.add(make_schedule.clone());
+    let of_schedule = Mentions::of(make_schedule.clone());
     let make_schedule = params::in_view(make_schedule, &params, &of_schedule);
     used.extend(of_schedule);
     let Clones { mut before, mut of_run, mut in_block } = clone_all(&params, krate);
