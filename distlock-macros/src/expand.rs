@@ -4,7 +4,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::ext::IdentExt;
 use syn::spanned::Spanned;
-use syn::{Path, ReturnType, Type, parse_quote};
+use syn::{Path, ReturnType, Type};
 
 use crate::call::{self, private};
 use crate::check::Spec;
@@ -62,7 +62,8 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         inner = quote_spanned!(Span::mixed_site()=> __distlock_start.mark(#inner));
     }
     // The gates stand inside all locks. So a lock that is refused leaves no doubt.
-    let gated = gated(&function, &seen, &spec.krate);
+    let declared = declared(returning::output(&function.sig), &spec.krate);
+    let gated = Gated { params: &seen, declared, is_blocking: function.shape == Shape::Blocking };
     for (number, (spec, leases)) in spec.all().zip(&mut leases).enumerate() {
         if let Some(options) = &spec.at_most_once {
             let source = format_ident!("__distlock_gate{number}", span = Span::mixed_site());
@@ -89,9 +90,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec) -> TokenStream {
         let private = private(&spec.krate, output);
         body = quote_spanned!(output=> #private::Box::pin({ #body }));
     }
-    let body = braces(&function, body);
-    let Function { attrs, vis, sig, .. } = &function;
-    quote_spanned!(Span::mixed_site()=> #(#attrs)* #vis #sig #body)
+    Function { body, ..function }.into_token_stream()
 }
 
 /// Has the compiler refuse a `blocking` function that returns a future under another name. That future would run without the lock.
@@ -104,11 +103,6 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
     (function.shape == Shape::Blocking && is_named).then(|| {
         quote_spanned!(place=> { use #private::AnyValue as _; #private::no_future(#private::Probe::<#ty>::NEW.kind()) };)
     })
-}
-
-fn gated<'a>(function: &Function, params: &'a [Param], krate: &Path) -> Gated<'a> {
-    let output = returned(function).map_or(ReturnType::Default, |ty| parse_quote!(-> #ty));
-    Gated { params, declared: declared(&output, krate), is_blocking: function.shape == Shape::Blocking }
 }
 
 // Input:
@@ -244,7 +238,7 @@ pub(crate) fn output(function: &Function) -> Span {
 fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
-    let declared = declared(&sig.output, &spec.krate);
+    let declared = declared(returning::output(sig), &spec.krate);
     let leases = spec.all().map(|spec| {
         let (mixed, private) = (Span::mixed_site(), private(&spec.krate, Span::mixed_site()));
         let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
@@ -321,12 +315,12 @@ fn begin(function: &Function, params: &[Param], used: &Mentions, krate: &Path, m
 
 /// A `return` that is never reached: without it the block would have the type of its first `return` or of its last
 /// expression, and what the declared type coerces or infers would be lost.
-pub(crate) fn declared(output: &ReturnType, krate: &Path) -> TokenStream {
+pub(crate) fn declared(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
-        ReturnType::Default => quote!(()),
+        None => quote!(()),
         // No value of that type can be returned, and nothing is coerced to it.
-        ReturnType::Type(_, ty) if matches!(**ty, Type::Never(_)) => return TokenStream::new(),
-        ReturnType::Type(_, ty) => {
+        Some(Type::Never(_)) => return TokenStream::new(),
+        Some(ty) => {
             let mut ty = ty.clone();
             types::erase_impl_traits(&mut ty);
             ty.into_token_stream()

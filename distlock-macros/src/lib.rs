@@ -62,11 +62,7 @@ pub fn key(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
 
 /// What was written stays, also if it can't be locked, so that one mistake is one error.
 fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
-    let failed = |error: syn::Error, item: TokenStream| {
-        let mut tokens = error.into_compile_error();
-        tokens.extend(item);
-        tokens
-    };
+    let failed = |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
     let mut function: Function = match syn::parse2(item.clone()) {
         Ok(function) => function,
         Err(error) => return failed(function::mocked(&item).unwrap_or(error), item),

@@ -45,7 +45,7 @@ pub(crate) fn output(sig: &Signature) -> Option<&Type> {
     if sig.asyncness.is_some() { Some(ty) } else { Some(future(ty).map_or(ty, |(_, output)| output)) }
 }
 
-fn declared(output: &ReturnType) -> Option<&Type> {
+pub(crate) fn declared(output: &ReturnType) -> Option<&Type> {
     match output {
         ReturnType::Default => None,
         ReturnType::Type(_, ty) => Some(ty),

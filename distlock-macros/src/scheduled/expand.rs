@@ -11,8 +11,8 @@ use crate::expand::{braces, declared, output, two_statements};
 use crate::function::Function;
 use crate::hygiene::map_group;
 use crate::mentions::Mentions;
-use crate::neighbours;
 use crate::params::{self, Param};
+use crate::{neighbours, returning};
 
 // Input:
 //     #[scheduled(key = "report", every = "1h", due = due)]
@@ -54,7 +54,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     }
     let moves = params::move_all(&function.sig, &params, &used);
     let (lease, token) = (spec.lease.as_slice(), spec.fencing_token.as_slice());
-    let (declared, body) = (declared(&function.sig.output, krate), braces(&function, two_statements(&function.body)));
+    let (declared, body) =
+        (declared(returning::declared(&function.sig.output), krate), braces(&function, two_statements(&function.body)));
     let run = quote_spanned! {mixed=>
         |__distlock_run| {
             let __distlock_run = #krate::__private::Owned(__distlock_run);
@@ -74,12 +75,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let (place, private) = (output(&function), private(krate, output(&function)));
     let functions = quote_spanned!(place=> #private::job_functions());
     let run = quote_spanned!(place=> #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await);
-    let body = braces(
-        &function,
-        quote_spanned!(mixed=> #warning #call let __distlock_schedule = #make_schedule; #before #run),
-    );
-    let Function { attrs, vis, sig, .. } = &function;
-    quote_spanned!(mixed=> #(#attrs)* #vis #sig #body)
+    function.body = quote_spanned!(mixed=> #warning #call let __distlock_schedule = #make_schedule; #before #run);
+    function.into_token_stream()
 }
 
 /// The statements that give each run of a job its own arguments.
