@@ -155,7 +155,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// [`LockError::AlreadyInstalled`] if the process already has one. That one stays.
+    /// [`LockError::AlreadyInstalled`] if the process already has one. That one stays. A forked child may replace that of its parent.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)
     }

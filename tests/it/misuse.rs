@@ -218,3 +218,31 @@ fn an_invalid_backoff_is_refused() {
     }
     assert!(Backoff::new(millis(1), millis(1)).is_ok());
 }
+
+/// A role: installs a lock manager, forks, and installs another one in the child.
+pub(crate) fn fork_and_install(_arguments: &[&str]) {
+    unsafe extern "C" {
+        fn fork() -> i32;
+    }
+    #[distlock::distributed_lock(key = "after-fork", global, blocking)]
+    fn work() -> Result<(), LockError> {
+        Ok(())
+    }
+    let parent = LockManager::in_memory();
+    parent.install().unwrap();
+    work().unwrap();
+    // SAFETY: the child uses only what it makes itself, and the allocator, which glibc keeps usable.
+    if unsafe { fork() } != 0 {
+        rustix::process::wait(rustix::process::WaitOptions::empty()).unwrap();
+        return;
+    }
+    let before = work().is_ok();
+    let installs = [(); 2].map(|()| LockManager::in_memory().install().is_ok());
+    emit("child", format!("{before} {installs:?} {}", work().is_ok()));
+    std::process::exit(0);
+}
+
+#[tokio::test]
+async fn a_forked_child_installs_its_own_manager_once() {
+    assert_eq!(Child::spawn("misuse: fork", &[""]).await.event("child").await, "false [true, false] true");
+}
