@@ -57,6 +57,10 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     assert!(error.contains("SELECT, INSERT, UPDATE and DELETE"), "{error}");
     database.run(&format!("GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}")).await;
     assert!(weak.ping().await.unwrap_err().to_string().contains("lacks a right"));
+    // A call could now run, and not save its result.
+    database.run(&format!("GRANT ALL ON distlock_locks, distlock_callers TO {role}")).await;
+    let error = builder(database.url().replace("postgres@", &format!("{role}@"))).build().await.unwrap_err();
+    assert!(error.to_string().contains("INSERT on distlock_results"), "{error}");
     database
         .run(&format!(
             "GRANT SELECT, INSERT, UPDATE, DELETE ON distlock_locks, distlock_callers, distlock_results TO {role}"

@@ -136,8 +136,14 @@ async fn each_missing_rule_is_named() {
     assert!(words.len() >= 18 && FOR_CALLS.iter().all(|right| words.contains(right)), "{words:?}");
     for right in words.into_iter().filter(|word| !FOR_CALLS.contains(word)) {
         let server = Server::options().user(&without(right)).start().await;
-        let builder = builder(url(&server)).replica_acks(u32::from(right == "+wait"));
-        let manager = builder.build().await.unwrap();
+        let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
+        // Without these, a lock could be acquired, and then neither renewed nor released.
+        let manager = if ["+get", "+del", "+pexpire", "+eval", "+evalsha"].contains(&right) {
+            assert_named(&url(&server), &format!("'{}'", &right[1..])).await;
+            builder().build_lazy().unwrap()
+        } else {
+            builder().build().await.unwrap()
+        };
         let error = soon(right, needing(right, &server, &manager)).await;
         let (text, command) = (error.to_string(), right.trim_start_matches('+'));
         assert!(!error.is_transient(), "{right}: it does not pass: {text}");
@@ -154,8 +160,10 @@ async fn each_missing_rule_is_named() {
 #[tokio::test]
 async fn a_forbidden_renewal_is_logged() {
     events::listen();
-    let server = Server::options().user(&without("+pexpire")).start().await;
-    let call = Call::holding(&connect(&url(&server)).await, "rights:renewed", SHORT).await;
+    let server = Server::options().user(&documented_acl()).start().await;
+    let manager = connect(&url(&server)).await;
+    server.query::<()>(&set_rule("locks", "-pexpire")).await.unwrap();
+    let call = Call::holding(&manager, "rights:renewed", SHORT).await;
     assert_eq!(call.ended().await.unwrap_err().lost(), LostReason::Expired);
     let warnings = events::seen_with(Level::WARN, &server.address());
     assert!(warnings.iter().any(|text| text.contains("`+pexpire`")), "{warnings:?}");
@@ -203,7 +211,7 @@ async fn a_missing_key_pattern_is_named() {
 async fn no_missing_rule_leaves_a_key_without_expiry() {
     for rule in documented_acl().split(' ').filter(|word| word.starts_with('+')) {
         let server = Server::options().user(&without(rule)).start().await;
-        let (manager, mut outcomes) = (connect(&url(&server)).await, Vec::new());
+        let (manager, mut outcomes) = (builder(url(&server)).build_lazy().unwrap(), Vec::new());
         for (key, mode) in [("r", Read), ("p", Permits(3)), ("r", Read), ("p", Permits(2))] {
             outcomes.push(mode.lock(&manager, key).acquire().await);
         }

@@ -21,16 +21,20 @@ impl Checks {
         Checks { search_path: is_default_schema.into(), roles: true.into(), unlogged: true.into() }
     }
 
-    pub(super) async fn run(&self, pools: &Pools, schema: &str) {
-        if let Err(error) = self.inspect(pools, schema).await {
-            debug!(target: "distlock", %error, "the schema was not inspected");
-        }
-    }
-
-    async fn inspect(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
+    /// Fails only if our user may acquire a lock, and lacks a right that the call needs later.
+    pub(super) async fn run(&self, pools: &Pools, schema: &str) -> Result<(), StoreError> {
         let query = Query::new(include_str!("sql/exposure.sql"), schema, &[TEXT]);
-        let rows = pools.query(Purpose::Other, &query, &[&schema], pools.target.connect_timeout).await?;
+        let rows = pools.query(Purpose::Other, &query, &[&schema], pools.target.connect_timeout).await;
+        let Ok(rows) = rows.inspect_err(|error| debug!(target: "distlock", %error, "the schema was not inspected"))
+        else {
+            return Ok(());
+        };
         let row = Answered(rows.first());
+        if let Some(missing) = row.get::<String>("missing")? {
+            return Err(StoreError::permanent(format!(
+                "our user lacks {missing}; grant that in the schema `{schema}`"
+            )));
+        }
         if let Some(search_path) = row.get::<String>("search_path")?.filter(|first| first != schema)
             && self.search_path.swap(false, Ordering::Relaxed)
         {

@@ -257,8 +257,7 @@ impl Store for PostgresStore {
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
         Box::pin(async {
             migrate(&self.pools, &self.schema).await?;
-            self.checks.run(&self.pools, &self.schema).await;
-            Ok(())
+            self.checks.run(&self.pools, &self.schema).await
         })
     }
 
@@ -266,7 +265,7 @@ impl Store for PostgresStore {
         Box::pin(async {
             drop(self.pools.get(Purpose::Other).await?);
             if task::is_watchdog() {
-                self.checks.run(&self.pools, &self.schema).await;
+                self.checks.run(&self.pools, &self.schema).await?;
                 self.cleaning_is_due.notify_one();
             }
             Ok(())

@@ -9,4 +9,10 @@ SELECT coalesce(current_schema()::text, current_setting('search_path')) AS searc
 ) AS roles, (
     SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results') AND c.relpersistence = 'u'
-) AS unlogged
+) AS unlogged, (
+    -- The rights that a user lacks who may acquire a lock. Without them, a call could run and then fail to save its result.
+    SELECT string_agg(privilege || ' on ' || c.relname, ', ') FILTER (WHERE NOT has_table_privilege(c.oid, privilege))
+    FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) privilege, pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE n.nspname = $1 AND c.relname IN ('distlock_locks', 'distlock_callers', 'distlock_results')
+    HAVING bool_or(c.relname = 'distlock_locks' AND has_table_privilege(c.oid, 'INSERT'))
+) AS missing

@@ -304,6 +304,7 @@ impl Servers for Server {
         let connection = self.connected().await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             connection.check().await;
+            connection.check_rights().await?;
         }
         Ok(())
     }

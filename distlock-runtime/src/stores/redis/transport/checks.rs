@@ -1,9 +1,12 @@
-//! Checks of a server's settings. What they find is a warning in the log, and never keeps anybody from a lock.
+//! Checks of a server at the start. A dangerous setting is a warning in the log. Only a missing right is an error.
 
-use redis::Value;
+use std::time::Duration;
+
+use redis::{RedisError, Value};
 use tracing::{debug, warn};
 
 use super::connection::Connection;
+use crate::store::{Lock, StoreError};
 use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
@@ -39,6 +42,33 @@ impl Connection {
         };
         for (check, finding) in Info(&info).problems() {
             self.warn(check, &finding);
+        }
+    }
+
+    /// Fails if our user may set a lock, and lacks a right to renew or release it. None of these commands changes anything.
+    pub(crate) async fn check_rights(&self) -> Result<(), StoreError> {
+        if !self.link.capabilities.has_scripts {
+            return Ok(());
+        }
+        let name = self.identity().name_of(&Lock::new("ping", "", Duration::ZERO));
+        let on_key = |command| Command::new(command).name(&name, ":ping");
+        let commands = [
+            on_key("SET").arg("").arg("XX"),
+            on_key("GET"),
+            on_key("DEL"),
+            on_key("PEXPIRE").number(1),
+            Command::new("EVAL").arg("").number(0),
+            // This is the SHA-1 of the empty script.
+            Command::new("EVALSHA").arg("da39a3ee5e6b4b0d3255bfef95601890afd80709").number(0),
+        ];
+        let answers = self.send_all(&commands, self.endpoint.setup.config.connect_timeout()).await.unwrap_or_default();
+        let refused = |(index, answer): (usize, Result<_, RedisError>)| {
+            Some((index, answer.err().filter(|error| error.code() == Some("NOPERM"))?))
+        };
+        match answers.into_iter().enumerate().find_map(refused) {
+            Some((1.., error)) => Err(self.explain(error)),
+            // A user who may only read can look at locks.
+            _ => Ok(()),
         }
     }
 
