@@ -1,12 +1,14 @@
 //! Group commit. Concurrent writes share one multi, and so one round of the quorum. Lookups of results share a multi, too.
 //!
-//! A multi is one transaction, whose operations run in their order. If one fails, each member of the batch is sent again by itself.
+//! A multi is one transaction, whose operations run in their order. If one fails, its member gets the error, and the others are sent again.
+//! The usual failure is a key that is held. So for a while after one, a batch first looks up the znodes that it would create.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join, join_all};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -14,6 +16,7 @@ use zookeeper_client::{
     Client, CreateOptions, Error, MultiReadResult, MultiWriteError, MultiWriteResult, MultiWriter, Stat,
 };
 
+use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::sync::Mutex;
 
@@ -25,6 +28,9 @@ const FEW_LOOKUPS: usize = 8;
 
 /// For how long a batch waits for the answer to the one before. On a slow server, it would otherwise wait for a whole round trip.
 const PATIENCE: Duration = Duration::from_millis(10);
+
+/// For how long batches look before they write, after one has met a znode that it was to create.
+const WARY: Duration = Duration::from_secs(1);
 
 pub(super) type Written = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
@@ -42,6 +48,7 @@ pub(super) struct Batches {
     unsent: Mutex<Unsent>,
     turn: tokio::sync::Mutex<()>,
     lookups: Gauge,
+    wary_until: Mutex<Time>,
 }
 
 #[derive(Default)]
@@ -76,8 +83,8 @@ impl Drop for Caller<'_> {
 
 impl Batches {
     pub(super) fn new(client: Client, runtime: Handle) -> Arc<Batches> {
-        let (unsent, turn, lookups) = Default::default();
-        Arc::new(Batches { client, runtime, unsent, turn, lookups })
+        let (unsent, turn, lookups, wary_until) = Default::default();
+        Arc::new(Batches { client, runtime, unsent, turn, lookups, wary_until })
     }
 
     pub(super) async fn write_alone(&self, operations: &[Operation]) -> Written {
@@ -120,61 +127,114 @@ impl Batches {
     /// This also repeats the writes that were rolled back. So a release goes through although its caller's runtime is blocked.
     async fn send(self: Arc<Self>) {
         let _turn = timeout(PATIENCE, self.turn.lock()).await;
-        let sent = {
-            let mut unsent = self.unsent.lock();
-            let Unsent { writes, lookups } = std::mem::take(&mut *unsent);
-            // The lookups go first, since a server answers a read only after the writes before it.
-            let lookups =
-                chunks(lookups.into_iter(), MOST_MEMBERS).filter_map(|batch| send_lookups(&self.client, batch));
-            join(join_all(lookups), send_writes(&self.client, writes, MOST_MEMBERS))
+        let Unsent { mut writes, lookups } = std::mem::take(&mut *self.unsent.lock());
+        // The lookups go first, since a server answers a read only after the writes before it.
+        let lookups = self.send_lookups(lookups);
+        let writing = async {
+            // Most failures concern one member. A missing folder fails them all, so in the end they go alone.
+            for size in [MOST_MEMBERS, MOST_MEMBERS, 1] {
+                if writes.len() > 1 && Time::now() < *self.wary_until.lock() {
+                    writes = self.refuse_existing(writes).await;
+                }
+                let sent = {
+                    let _unsent = self.unsent.lock();
+                    self.send_writes(writes, size)
+                };
+                writes = sent.await.into_iter().flatten().collect();
+            }
         };
-        let rolled_back = sent.await.1.into_iter().flatten().collect();
-        let sent_again = {
-            let _unsent = self.unsent.lock();
-            send_writes(&self.client, rolled_back, 1)
+        join(lookups, writing).await;
+    }
+
+    /// Answers each member whose first operation would create a znode that exists, and returns the others.
+    async fn refuse_existing(&self, members: Vec<Member>) -> Vec<Member> {
+        let (mut creators, mut others) = (Vec::new(), Vec::new());
+        for member in members {
+            match member.operations.first() {
+                Some(Operation::Create(path, ..)) => creators.push((path.clone(), member)),
+                _ => others.push(member),
+            }
+        }
+        let exists = self.exists(creators.iter().map(|(path, _)| path)).await;
+        for ((_, member), exists) in creators.into_iter().zip(exists) {
+            if exists == Some(true) { self.fail(member, 0, Error::NodeExists) } else { others.push(member) }
+        }
+        others
+    }
+
+    fn fail(&self, member: Member, index: usize, source: Error) {
+        if index == 0 && source == Error::NodeExists {
+            *self.wary_until.lock() = Time::after(WARY);
+        }
+        // The caller may have gone.
+        let _ = member.caller.send(Err(MultiWriteError::OperationFailed { index, source }));
+    }
+
+    fn send_lookups(&self, lookups: Vec<Lookup>) -> impl Future<Output = ()> {
+        self.exists(lookups.iter().map(|lookup| &lookup.path)).map(|exists| {
+            for (lookup, _) in lookups.into_iter().zip(exists).filter(|(_, exists)| *exists == Some(false)) {
+                let _ = lookup.is_missing.send(());
+            }
+        })
+    }
+
+    /// Sends the requests before it returns. The future tells whether each znode exists, if that is known.
+    ///
+    /// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
+    fn exists<'a>(&self, paths: impl Iterator<Item = &'a String>) -> BoxFuture<'_, Vec<Option<bool>>> {
+        let ask = |paths: Vec<&String>| {
+            let (mut reader, count) = (self.client.new_multi_reader(), paths.len());
+            let sent = paths.iter().try_for_each(|path| reader.add_get_children(path)).map(|()| reader.commit());
+            async move {
+                let answers = async { sent?.await }.await.unwrap_or_default();
+                let exists = |index| match answers.get(index)? {
+                    MultiReadResult::Error { err } => (*err == Error::NoNode).then_some(false),
+                    _ => Some(true),
+                };
+                (0..count).map(exists).collect::<Vec<_>>()
+            }
         };
-        sent_again.await;
+        join_all(chunks(paths, MOST_MEMBERS).map(ask)).map(|answers| answers.concat()).boxed()
+    }
+
+    /// Sends the requests before it returns. The future hands out the answers, and returns the members that were rolled back.
+    fn send_writes(&self, members: Vec<Member>, size: usize) -> impl Future<Output = Vec<Vec<Member>>> {
+        let wanted = members.into_iter().filter(|member| !member.caller.is_closed());
+        join_all(chunks(wanted, size).map(|batch| {
+            let operations = batch.iter().flat_map(|member| &member.operations);
+            let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
+            async move {
+                if sent.is_err() && batch.len() > 1 {
+                    return batch;
+                }
+                self.hand_out(batch, async { sent?.await }.await)
+            }
+        }))
+    }
+
+    fn hand_out(&self, mut batch: Vec<Member>, written: Written) -> Vec<Member> {
+        if let Err(MultiWriteError::OperationFailed { index, source }) = &written
+            && batch.len() > 1
+        {
+            let operations =
+                |(position, member): (usize, &Member)| (0..member.operations.len()).map(move |own| (position, own));
+            let failed = batch.iter().enumerate().flat_map(operations).nth(*index);
+            if let Some((position, own)) = failed {
+                self.fail(batch.remove(position), own, source.clone());
+            }
+            return batch;
+        }
+        let mut written = written.map(Vec::into_iter);
+        for Member { operations, caller } in batch {
+            let own = written.as_mut().map(|answers| answers.take(operations.len()).collect());
+            let _ = caller.send(own.map_err(|error| error.clone()));
+        }
+        Vec::new()
     }
 }
 
 fn chunks<T>(mut members: impl Iterator<Item = T>, size: usize) -> impl Iterator<Item = Vec<T>> {
     std::iter::from_fn(move || Some(members.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty()))
-}
-
-/// A multi can't ask for a stat alone, and the data may be long. So this asks for the children.
-fn send_lookups(client: &Client, lookups: Vec<Lookup>) -> Option<impl Future<Output = ()>> {
-    let mut reader = client.new_multi_reader();
-    lookups.iter().try_for_each(|lookup| reader.add_get_children(&lookup.path)).ok()?;
-    let sent = reader.commit();
-    Some(async move {
-        for (lookup, answer) in lookups.into_iter().zip(sent.await.unwrap_or_default()) {
-            if matches!(answer, MultiReadResult::Error { err: Error::NoNode }) {
-                let _ = lookup.is_missing.send(());
-            }
-        }
-    })
-}
-
-/// The requests are sent before this returns. The future hands out the answers, and returns the members of each batch that was rolled back.
-fn send_writes(client: &Client, members: Vec<Member>, size: usize) -> impl Future<Output = Vec<Vec<Member>>> {
-    let wanted = members.into_iter().filter(|member| !member.caller.is_closed());
-    join_all(chunks(wanted, size).map(|batch| {
-        let operations = batch.iter().flat_map(|member| &member.operations);
-        let sent = multi(client, operations).map(|mut writer| writer.commit());
-        async move {
-            let is_invalid = sent.is_err();
-            let mut written = async { sent?.await }.await.map(Vec::into_iter);
-            if batch.len() > 1 && (is_invalid || matches!(written, Err(MultiWriteError::OperationFailed { .. }))) {
-                return batch;
-            }
-            for Member { operations, caller } in batch {
-                let own = written.as_mut().map(|answers| answers.take(operations.len()).collect());
-                // The caller may have gone.
-                let _ = caller.send(own.map_err(|error| error.clone()));
-            }
-            Vec::new()
-        }
-    }))
 }
 
 fn multi<'a, 'b>(

@@ -116,3 +116,19 @@ async fn cancelled_members_leave_nothing_behind() {
     }
     panic!("the calls never formed one batch");
 }
+
+#[tokio::test]
+async fn a_held_key_does_not_break_up_its_batch() {
+    let (server, proxy, locks) = proxied().await;
+    let _held = enqueue(&locks, "held").await.unwrap();
+    proxy.delay(Way::Replies, Duration::from_millis(50));
+    // The first batch is rolled back and sent again. The second one looks before it writes.
+    for prefix in ["first-", "second-"] {
+        let key = |number| if number % 20 == 0 { "held".to_owned() } else { format!("{prefix}{number}") };
+        let outcomes = join_all((0..200).map(|number| locks.lock(key(number)).ttl(2 * LONG).acquire())).await;
+        let created = creations(&server, prefix).await;
+        let transactions = BTreeSet::from_iter(&created).len();
+        assert_eq!((outcomes.iter().flatten().count(), created.len()), (190, 190));
+        assert!(transactions < 95, "{transactions} transactions");
+    }
+}
