@@ -1,6 +1,7 @@
 //! Finds the descendants of this process. They can't be told by their process group, which they share with the caller of `distlock`.
 
 use std::cell::{OnceCell, RefCell};
+use std::fmt::Display;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::{self, JoinHandle};
@@ -22,11 +23,24 @@ pub(super) struct Process {
     pub(super) group: i32,
 }
 
+impl Process {
+    /// Whether its standard output or error still goes where ours does. A daemon closes them, or redirects them.
+    pub(super) fn shares_output(&self) -> bool {
+        let target = |process: &dyn Display, stream| fs::read_link(format!("/proc/{process}/fd/{stream}")).ok();
+        [1, 2].into_iter().any(|stream| {
+            target(&"self", stream)
+                .is_some_and(|ours| ours != Path::new("/dev/null") && Some(ours) == target(&self.id, stream))
+        })
+    }
+}
+
 /// The descendants that are started after [`adopt`](Self::adopt).
 #[derive(Default)]
 pub(super) struct Descendants {
     older: Vec<Pid>,
-    /// Outside Linux, nothing else leads to a process whose parent has ended on the same signal.
+    /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user mode refuses it.
+    pub(super) is_subreaper: bool,
+    /// Without a subreaper, nothing else leads to a process whose parent has ended on the same signal.
     signalled: RefCell<Vec<Pid>>,
     /// A thread prints the warning, because a full pipe must not hold up the killing.
     warning: OnceCell<io::Result<JoinHandle<()>>>,
@@ -34,12 +48,14 @@ pub(super) struct Descendants {
 
 impl Descendants {
     /// Makes this process the parent of descendants that outlive their own, so that a double fork hides none.
-    pub(super) fn adopt() -> io::Result<Descendants> {
-        #[cfg(target_os = "linux")]
-        process::set_child_subreaper(Some(process::getpid()))?;
+    pub(super) fn adopt() -> Descendants {
         let mut descendants = Descendants::default();
+        #[cfg(target_os = "linux")]
+        if process::set_child_subreaper(Some(process::getpid())).is_ok() {
+            descendants.is_subreaper = true;
+        }
         descendants.older = descendants.walk().iter().flatten().map(|process| process.id).collect();
-        Ok(descendants)
+        descendants
     }
 
     pub(super) fn spare(&mut self, child: Pid) {
@@ -86,7 +102,7 @@ impl Descendants {
         if all.is_empty() {
             return has_child(WaitId::All) && !self.older.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
-        if cfg!(not(target_os = "linux")) {
+        if !self.is_subreaper {
             self.signalled.replace(all.iter().map(|process| process.id).collect());
         }
         all.iter().filter(|process| process::kill_process(process.id, signal).is_ok()).count() > 0

@@ -47,13 +47,14 @@ enum Cause {
 impl Job<'_> {
     /// Runs the command until it has ended, with its background processes.
     pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<ExitStatus, Failure> {
-        let (children, descendants) = (signal(SignalKind::child())?, Descendants::adopt()?);
+        let (children, descendants) = (signal(SignalKind::child())?, Descendants::adopt());
         let mut pauses = Pauses { long: self.program.ttl / 3, last_look: now(), latest: None };
         let deadline = self.last_moment();
         self.lease.ensure_held()?;
         // The `kill 0` of a scheduled command must not end the schedule.
         let start = Start { command: self.program.command.clone(), deadline, has_own_group: self.due.is_some() };
-        let mut supervisor = Supervisor::start(&start, &self.variables())?;
+        let mut supervisor = Supervisor::start(&start, &self.variables())
+            .map_err(|error| Failure::new(format!("the supervisor can't start: {error}")))?;
         let id = supervisor.id;
         phase.set(Phase::Running(id));
         let (status_of_supervisor, cause) = self.watch(&mut supervisor, deadline, children, &mut pauses).await;

@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use distlock::{JobRun, LockError, OnLost, Schedule};
 use rustix::fs::{Access, access};
-use rustix::process::{Signal, kill_process};
+use rustix::process::kill_process;
 
 use super::job::{Job, Phase};
-use super::signals::{Signals, code_of};
+use super::signals::{ENDING, Signals, code_of};
 use crate::arguments::{self, Store, unquoted};
 use crate::failure::{Outcome, note};
-
-const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// The command has got the signal, and decides how long it needs.
 const DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);

@@ -13,6 +13,9 @@ use tokio::signal::unix::{self, SignalKind};
 pub(super) const FORWARDED: [Signal; 8] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::ALARM, Signal::WINCH];
 
+/// The signals that ask a program to end.
+pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {

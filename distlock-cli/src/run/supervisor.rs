@@ -57,9 +57,7 @@ impl Supervisor {
     /// `variables` are set for the command, or removed.
     pub(super) fn start(start: &Start, variables: &[(&str, Option<String>)]) -> io::Result<Supervisor> {
         let (socket, theirs) = UnixStream::pair()?;
-        // The file may have been replaced during the wait.
-        let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
-        let mut supervisor = Command::new(program);
+        let mut supervisor = this_program();
         supervisor.arg0("distlock").arg(ARGUMENT).arg(theirs.as_raw_fd().to_string());
         for (name, value) in variables {
             supervisor.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
@@ -96,6 +94,22 @@ impl Supervisor {
         // An error follows the report if the supervisor has left a deadline unread.
         let _ = self.socket.read_to_end(&mut text);
         Report::decode(str::from_utf8(&text).ok()?)
+    }
+}
+
+/// Returns the command that starts this program again.
+fn this_program() -> Command {
+    let as_called = std::env::args_os().next().unwrap_or_default();
+    match std::env::current_exe() {
+        // The dynamic loader was started, with this program as its argument.
+        Ok(loader) if loader.file_name().is_some_and(|name| name.as_bytes().starts_with(b"ld-")) => {
+            let mut command = Command::new(loader);
+            command.arg(as_called);
+            command
+        }
+        // The file may have been replaced during the wait.
+        Ok(_) if cfg!(target_os = "linux") => Command::new("/proc/self/exe"),
+        found => Command::new(found.map_or(as_called, Into::into)),
     }
 }
 

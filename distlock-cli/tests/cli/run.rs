@@ -124,6 +124,54 @@ async fn a_daemon_outlives_the_command_and_holds_no_lock() {
     }
 }
 
+/// As `su -c` does, the shell starts the work in a new session, and ends on the signal without it.
+#[tokio::test]
+async fn work_in_another_session_keeps_the_lock_after_a_signal() {
+    let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
+    for (end, is_for_distlock) in [("wait", true), ("trap 'exit 0' TERM; wait", true), ("wait", false)] {
+        let (mut child, work) = script(MEMORY, "k --ttl 1h", &format!("{work} {end}")).await;
+        let shell = Pid::from_raw(stat(&work)[1].parse().unwrap()).unwrap();
+        until_state(&shell.to_string(), 'S').await;
+        kill_process(if is_for_distlock { pid(&child) } else { shell }, Signal::TERM).unwrap();
+        assert_eq!(next_line(&mut child).await, "TERM");
+        // The supervisor looks for descendants four times a second.
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        assert!(child.try_wait().unwrap().is_none(), "distlock has ended before the work");
+        child.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+        ended(child).await;
+    }
+}
+
+#[tokio::test]
+async fn work_in_another_session_is_awaited_while_it_shares_the_output() {
+    let (mut child, work) = script(MEMORY, "k --ttl 1h", "exec 3<&0; setsid sh -c 'cat <&3 & echo $!'").await;
+    // The supervisor looks for descendants four times a second.
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    assert!(child.try_wait().unwrap().is_none(), "distlock has ended before the work");
+    assert_eq!((ended(child).await.code, state(&work)), (Some(0), 'Z'));
+}
+
+#[tokio::test]
+async fn the_command_runs_under_the_loader_and_without_procfs() {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+    let loader = maps.split_whitespace().find(|path| path.contains("/ld-")).unwrap();
+    let hiding = ["unshare", "-rm", "sh", "-c", r#"mount -t tmpfs none /proc && exec "$@""#, "sh"];
+    for (wrapper, warning) in [(&[loader][..], ""), (&hiding, "can't be listed")] {
+        let wrapped = || {
+            let mut command = Command::new(wrapper[0]);
+            command.args(&wrapper[1..]).stdout(Stdio::piped()).stderr(Stdio::piped());
+            command
+        };
+        if output(wrapped().arg("/bin/true")).await.code != Some(0) {
+            println!("not run, because this machine doesn't allow it: {wrapper:?}");
+            continue;
+        }
+        let Ended { code, stdout, stderr, .. } =
+            output(wrapped().args([BINARY, "--url", MEMORY, "run", "k", "echo", "ran"])).await;
+        assert!(code == Some(0) && stdout == "ran\n" && stderr.contains(warning), "{stderr}");
+    }
+}
+
 #[tokio::test]
 async fn the_descendants_end_with_a_killed_distlock() {
     let (child, grandchild) = script(MEMORY, "k --ttl 1h", STUBBORN).await;

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::program::Program;
 use super::relay::Relay;
 use super::{Report, STOP, Start, now, receive};
-use crate::failure::{FAILED, USAGE};
+use crate::failure::{FAILED, USAGE, note};
 use crate::run::descendants::{Descendants, ROUND};
 
 /// A timer stops while the machine is suspended, and a daemon leaves its group without a signal. So the supervisor looks this often.
@@ -49,7 +49,12 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
     }
     let mut orders = Orders::new(socket, start.deadline)?;
     let mut children = signal(SignalKind::child())?;
-    let descendants = Descendants::adopt()?;
+    let descendants = Descendants::adopt();
+    if cfg!(target_os = "linux") && !descendants.is_subreaper {
+        note(
+            "warning: this kernel has no subreaper, so a process that outlives its parent is neither awaited nor stopped",
+        );
+    }
     let (mut relay, witness) = Relay::start().await?;
     if orders.is_overdue() {
         return Ok(Report::Killed);
@@ -73,8 +78,7 @@ async fn watch(program: &Program, orders: &mut Orders, children: &mut unix::Sign
         if orders.must_stop && !std::mem::replace(&mut is_stopping, true) {
             program.stop();
         }
-        // A daemon may outlive a command that has ended by itself, but not one that was stopped.
-        if let Some(status) = program.status().filter(|_| !is_stopping || program.has_no_descendants()) {
+        if let Some(status) = program.status() {
             // SIGKILL to the whole group may end the command before the socket of `distlock` is closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;

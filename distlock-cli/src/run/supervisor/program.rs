@@ -4,15 +4,15 @@ use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 
 use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
 use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
-use crate::run::signals::pass_on_sigpipe;
+use crate::run::signals::{ENDING, code_of, exit_code, pass_on_sigpipe};
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
@@ -23,6 +23,10 @@ pub(super) struct Program {
     /// The process group in which the command starts. A signal that has reached the witness has reached this group.
     first_group: i32,
     status: Cell<Option<i32>>,
+    /// Whether the command was asked to end.
+    was_interrupted: Cell<bool>,
+    /// Set when an interrupted command has ended. Whatever it leaves may be unfinished work, as under `su -c`, so nothing counts as a daemon.
+    has_no_daemons: Cell<bool>,
     /// The witness is a child, too. So it has to end before the kernel can tell whether others are left.
     witness: Cell<Option<Shell>>,
 }
@@ -55,32 +59,62 @@ impl Program {
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
         // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
         let first_group = if *has_own_group { id.as_raw_pid() } else { unsafe { libc::getpgrp() } };
-        Ok(Program { descendants, id, first_group, status: Cell::new(None), witness: Cell::new(witness) })
+        let (status, was_interrupted, has_no_daemons) = Default::default();
+        Ok(Program {
+            descendants,
+            id,
+            first_group,
+            status,
+            was_interrupted,
+            has_no_daemons,
+            witness: Cell::new(witness),
+        })
     }
 
     /// Returns the status of `wait` once the command and its background processes have ended.
     pub(super) fn status(&self) -> Option<i32> {
         self.status.set(reap(self.id).or(self.status.get()));
-        self.status.get().filter(|_| !self.has_background_processes())
+        let status = self.status.get()?;
+        // A signal may have reached the command alone, or before it reaches this process.
+        let is_by_signal = |signal: &Signal| code_of(ExitStatus::from_raw(status)) == exit_code(signal.as_raw());
+        if !self.has_no_daemons.get() && (self.was_interrupted.get() || ENDING.iter().any(is_by_signal)) {
+            for process in self.descendants.list().iter().flatten().filter(|process| !self.is_member(process)) {
+                let _ = kill_process(process.id, Signal::TERM);
+            }
+            self.has_no_daemons.set(true);
+        }
+        (!self.has_background_processes()).then_some(status)
+    }
+
+    /// Notes a signal for the command as soon as it arrives.
+    pub(super) fn note(&self, signal: Signal) {
+        if ENDING.contains(&signal) {
+            self.was_interrupted.set(true);
+        }
     }
 
     fn has_background_processes(&self) -> bool {
         let all = self.descendants.list();
-        if all.iter().flatten().any(|process| process.parent == getpid().as_raw_pid() && self.is_member(process)) {
+        // After SIGKILL, the supervisor kills what is left.
+        let was_killed = self.status.get() == Some(libc::SIGKILL);
+        let is_work = |process: &Process| {
+            let is_child = process.parent == getpid().as_raw_pid();
+            self.has_no_daemons.get() || is_child && self.is_member(process) || !was_killed && process.shares_output()
+        };
+        if all.iter().flatten().any(is_work) {
             return true;
         }
         // The list may have gaps. Without one, daemons are awaited, too.
         drop(self.witness.take());
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
-        if all.is_some() { groups.any(|group| has_child(WaitId::Pgid(Some(group)))) } else { has_child(WaitId::All) }
+        if all.is_none() || self.has_no_daemons.get() {
+            return has_child(WaitId::All);
+        }
+        groups.any(|group| has_child(WaitId::Pgid(Some(group))))
     }
 
-    /// Call it when there is a [`status`](Self::status).
-    pub(super) fn has_no_descendants(&self) -> bool {
-        self.descendants.list().is_none_or(|all| all.is_empty()) && !has_child(WaitId::All)
-    }
-
-    /// Sends a signal to the command and its descendants, but for those that have it already, and for daemons.
+    /// Sends a signal to the command and its descendants, but for those that have it already. While the command runs, it is left to pass
+    /// the signal on to other process groups.
     pub(super) fn forward(&self, signal: Signal, has_reached_first_group: bool) {
         let all = self.descendants.list().unwrap_or_default();
         if all.is_empty() && !has_reached_first_group {
@@ -94,6 +128,7 @@ impl Program {
 
     /// Asks all descendants to end, also those that are paused.
     pub(super) fn stop(&self) {
+        self.has_no_daemons.set(true);
         for signal in [Signal::TERM, Signal::CONT] {
             if self.descendants.list().is_some() {
                 self.descendants.signal(signal);
@@ -122,9 +157,9 @@ impl Program {
         }
     }
 
-    /// A command such as `timeout` makes a group of its own. Any other group is a daemon's.
+    /// A command such as `timeout` makes a group of its own. A process in any other group may be a daemon.
     fn is_member(&self, process: &Process) -> bool {
-        [self.first_group, self.id.as_raw_pid()].contains(&process.group)
+        self.has_no_daemons.get() || [self.first_group, self.id.as_raw_pid()].contains(&process.group)
     }
 }
 

@@ -47,14 +47,17 @@ impl Relay {
         self.witness.catch_up().await;
         self.witness.seen.clear();
         loop {
-            let mut batch = tokio::select! {
-                signal = self.signals.next() => vec![signal],
-                line = self.witness.next_line() => if line.is_some() { continue } else { vec![self.signals.next().await] },
+            let first = tokio::select! {
+                signal = self.signals.next() => signal,
+                line = self.witness.next_line() => if line.is_some() { continue } else { self.signals.next().await },
             };
             let arrived = Instant::now();
+            let mut batch = vec![first];
+            program.note(first);
             let _ = timeout(SETTLE, self.collect(&mut batch)).await;
             self.witness.catch_up().await;
             for signal in batch {
+                program.note(signal);
                 program.forward(signal, self.witness.has_seen(signal, arrived));
             }
         }
