@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::attempt::OnRefusal;
+use super::registry::Record;
 use super::{CoordinatedStore, Entry, Reply, Service};
 use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 
@@ -15,7 +16,10 @@ const DELAY: Duration = Duration::from_millis(500);
 impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Reply<Acquired> {
         let acquired = self.acquire_or_undo(locks).await;
-        let is_unsettled = || locks.iter().any(|lock| self.registry.get(lock).is_some());
+        // A reservation needs no release: the background removes it when it expires.
+        let needs_release =
+            |record: Record| record.doubt.is_some() || !record.node.is_some_and(|node| node.entry.reserves());
+        let is_unsettled = || locks.iter().filter_map(|lock| self.registry.get(lock)).any(needs_release);
         match acquired {
             Ok(Acquired::Refused(refusal)) => Ok(Acquired::Refused(Refusal { unsettled: is_unsettled(), ..refusal })),
             Err(error) if is_unsettled() => Err(error.after_unanswered()),
@@ -45,12 +49,10 @@ impl<S: Service> CoordinatedStore<S> {
                 answer => return answer,
             },
         };
-        let has_reservation =
-            |lock| self.registry.get(lock).and_then(|record| record.node).is_some_and(|node| node.entry.waits());
-        let reserves = matches!(answer, Ok(Acquired::Refused(_))) && locks.iter().any(has_reservation);
         // After a result, nobody releases what is left.
         let undone = if matches!(answer, Ok(Acquired::Done(_))) { locks.iter().collect() } else { granted };
-        let undone = join_all(undone.into_iter().map(|lock| Box::pin(self.undo(lock, reserves)))).await;
+        let undo = async |lock: &Lock<'_>| Box::pin(self.release_one(&Lock { save: None, ..*lock })).await;
+        let undone = join_all(undone.into_iter().map(undo)).await;
         match (answer, undone.into_iter().find_map(Result::err)) {
             (Ok(Acquired::Done(_)), Some(error)) => Err(error),
             (answer, _) => answer,
@@ -65,20 +67,6 @@ impl<S: Service> CoordinatedStore<S> {
             grant.fencing_token = Some(Box::pin(self.mint(lock)).await?.ok_or_else(gone)?);
         }
         Ok(Acquired::Granted(grant))
-    }
-
-    /// Gives a key back. Beside a reservation it becomes one too, or readers would keep the keys busy in turn.
-    async fn undo(&self, lock: &Lock<'_>, reserves: bool) -> Reply<()> {
-        let lock = &Lock { save: None, ..*lock };
-        let node = self.registry.get(lock).and_then(|record| record.node).filter(|_| reserves);
-        if let (Some(node), OnRefusal::Reserving(entry)) = (node, stay(lock)) {
-            self.registry.change(lock, |record| record.is_granted = false);
-            if let Some(node) = self.service.update(lock, &node, &entry).await? {
-                self.registry.change(lock, |record| record.wrote(node));
-                return Ok(());
-            }
-        }
-        self.release_one(lock).await.map(drop)
     }
 }
 

@@ -15,7 +15,7 @@ pub(super) const ROUNDS: usize = 12;
 /// What a caller leaves in the queue if it is refused.
 pub(super) enum OnRefusal {
     Never,
-    /// A reservation, if callers of another mode share the lock.
+    /// A reservation, if callers of another mode share the lock. It is never renewed, and outlasts a call that is dropped.
     Reserving(Entry),
     Waiting(Entry),
 }
@@ -64,6 +64,7 @@ impl<S: Service> CoordinatedStore<S> {
     async fn step(&self, lock: &Lock<'_>, stay: &OnRefusal, mut view: View, is_fresh: bool) -> Reply<Step> {
         let is_ours = |node: &&Node| node.entry.is_of(lock);
         let own = view.nodes.iter().enumerate().find(|(_, node)| is_ours(node) && !self.service.is_orphaned(node));
+        let own = own.or_else(|| self.usable_reservation(lock, &view.nodes));
         let (position, own) = (own.map_or(view.nodes.len(), |(position, _)| position), own.map(|(_, node)| node));
         self.registry.change(lock, |record| record.found(own));
         if let Some(result) = view.result.take() {
@@ -76,8 +77,13 @@ impl<S: Service> CoordinatedStore<S> {
             // A late request may have created another node with this token, whose ttl has begun earlier.
             return self.take(lock, own, &view, is_fresh && view.nodes.iter().filter(is_ours).count() == 1).await;
         };
-        let expired = ahead.iter().zip(&entries).filter(|(node, (_, left))| left.is_zero() || is_ours(node));
-        if !try_join_all(expired.map(|(node, _)| self.service.remove(lock, node))).await?.is_empty() {
+        let obstacles: Vec<_> =
+            entries.iter().copied().filter(|(entry, _)| !rules::may_pass(entry, lock.mode)).collect();
+        let passes = rules::refusal(&obstacles, lock.mode).is_none();
+        let evicted = ahead.iter().zip(&entries).filter(|(node, (entry, left))| {
+            left.is_zero() || is_ours(node) || passes && rules::may_pass(entry, lock.mode)
+        });
+        if !try_join_all(evicted.map(|(node, _)| self.service.remove(lock, node))).await?.is_empty() {
             return self.read_again(lock).await;
         }
         // Looking three times per ttl finds a holder's last renewal soon enough.
@@ -87,10 +93,33 @@ impl<S: Service> CoordinatedStore<S> {
         match stay {
             OnRefusal::Waiting(entry) => self.stay(lock, own, entry, &view, refused).await,
             OnRefusal::Reserving(entry) if rules::is_shared_by_others(&entries, lock.mode) => {
-                self.stay(lock, own, entry, &view, refused).await
+                let may_reserve = self.observations.may_reserve(lock.key, &view.nodes);
+                match own {
+                    None if may_reserve => self.append(lock, entry, &view).await,
+                    Some(node) if self.age(lock).is_some_and(|age| age < node.entry.ttl) => Ok(Step::End(refused)),
+                    _ => self.leave(lock, own, refused).await,
+                }
             }
             _ => self.leave(lock, own, refused).await,
         }
+    }
+
+    /// Finds a reservation that another caller of this store has made for the same mode, and whose turn has come. The caller takes that
+    /// node over, and so passes the waiters that the reservation keeps out.
+    fn usable_reservation<'a>(&self, lock: &Lock<'_>, nodes: &'a [Node]) -> Option<(usize, &'a Node)> {
+        nodes.iter().enumerate().find(|(position, node)| {
+            let modes = nodes.iter().take(*position).map(|node| node.entry.mode);
+            node.entry.reserves()
+                && node.entry.mode.is_like(lock.mode)
+                && rules::admitted(modes.chain([lock.mode])) > *position
+                && self.registry.get(&Lock { token: &node.entry.token, ..*lock }).is_some()
+                && !self.service.is_orphaned(node)
+        })
+    }
+
+    /// The time since the caller's node was written.
+    fn age(&self, lock: &Lock<'_>) -> Option<Duration> {
+        self.registry.get(lock).map(|record| record.written.age())
     }
 
     /// Takes a lock that the view admits the caller to. A write proves that its node is still there, and starts the ttl.
@@ -110,8 +139,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// Gives a refused caller a position, or keeps it.
     async fn stay(&self, lock: &Lock<'_>, own: Option<&Node>, entry: &Entry, view: &View, end: Outcome) -> Reply<Step> {
         let Some(node) = own else { return self.append(lock, entry, view).await };
-        let age = self.registry.get(lock).map(|record| Time::now().saturating_since(record.written));
-        if node.entry != *entry || age.is_none_or(|age| age > node.entry.ttl / 4) {
+        if node.entry != *entry || self.age(lock).is_none_or(|age| age > node.entry.ttl / 4) {
             let Some(node) = self.service.update(lock, node, entry).await? else { return self.read_again(lock).await };
             self.registry.change(lock, |record| record.wrote(node));
         }

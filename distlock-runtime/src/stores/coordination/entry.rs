@@ -73,6 +73,11 @@ impl Entry {
         matches!(self.state, State::Waits { .. })
     }
 
+    /// Whether this is a reservation. Unlike a waiter, it has its whole ttl to take the lock.
+    pub(super) fn reserves(&self) -> bool {
+        self.state == State::Waits { patience: self.ttl }
+    }
+
     pub(crate) fn encode(&self) -> String {
         let mode = match self.mode {
             LockMode::Exclusive => json!("exclusive"),

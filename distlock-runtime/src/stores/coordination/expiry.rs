@@ -20,7 +20,11 @@ const MEMORY: Duration = Duration::from_secs(60);
 const MOST_KEYS: usize = 50_000;
 
 #[derive(Default)]
-pub(super) struct Observations(Mutex<HashMap<String, Observed>>);
+pub(super) struct Observations {
+    by_key: Mutex<HashMap<String, Observed>>,
+    /// The keys that have had a reservation, and from when on they may get another one.
+    cooldowns: Mutex<HashMap<String, Time>>,
+}
 
 struct Observed {
     /// By name, creation and version.
@@ -38,7 +42,7 @@ struct Observation {
 impl Observations {
     /// Notes the front of a key's queue, and returns the time that each of its nodes has left.
     pub(super) fn remaining(&self, key: &str, nodes: &[Node], now: Time) -> Vec<Duration> {
-        let mut by_key = self.0.lock();
+        let mut by_key = self.by_key.lock();
         let known = by_key.remove(key).map(|observed| observed.nodes).unwrap_or_default();
         let Some(longest) = nodes.iter().map(|node| node.entry.ttl).max() else { return Vec::new() };
         let admitted = rules::admitted(nodes.iter().map(|node| node.entry.mode));
@@ -58,8 +62,19 @@ impl Observations {
         remaining
     }
 
+    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After each reservation comes a cooldown of the
+    /// same length, in which the callers that were kept out get in.
+    pub(super) fn may_reserve(&self, key: &str, nodes: &[Node]) -> bool {
+        let mut cooldowns = self.cooldowns.lock();
+        if let Some(node) = nodes.iter().find(|node| node.entry.reserves()) {
+            cooldowns.entry(key.to_owned()).or_insert(Time::after(node.entry.ttl.saturating_mul(2)));
+        }
+        !cooldowns.contains_key(key)
+    }
+
     pub(super) fn forget_old(&self, now: Time) {
-        self.0.lock().retain(|_, observed| now < observed.until);
+        self.by_key.lock().retain(|_, observed| now < observed.until);
+        self.cooldowns.lock().retain(|_, until| now < *until);
     }
 }
 

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::attempt::{ROUNDS, races};
-use super::{CoordinatedStore, Entry, Listed, Node, Reply, Service, State, View, rules};
+use super::{CoordinatedStore, Entry, Listed, Node, Reply, Service, View, rules};
 use crate::clock::{from_unix_millis, unix_millis};
 use crate::store::{Holder, Lock, LockStatus, Pages, Waiter, paged};
 
@@ -24,12 +24,12 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let mut status = LockStatus { result: self.service.saved(lock).await?, ..LockStatus::new(lock.key) };
         for (node, holds) in holding(&view) {
-            let Entry { owner, mode, state, ttl, .. } = &node.entry;
-            if holds {
-                status.holders.push(holder(&node.entry));
-            } else if *state != (State::Waits { patience: *ttl }) {
-                // Only a reservation has its whole ttl to take the lock.
-                status.waiters.push(Waiter::new(owner, *mode));
+            let Node { entry, age, .. } = node;
+            // Kubernetes keeps the Lease of a crashed holder until somebody asks for it, and tells its age.
+            if holds && (entry.token.is_empty() || *age < entry.ttl) {
+                status.holders.push(holder(entry));
+            } else if !holds && !entry.reserves() {
+                status.waiters.push(Waiter::new(&entry.owner, entry.mode));
             }
         }
         Ok(status)

@@ -32,7 +32,8 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     let holders: Vec<_> = ahead.iter().copied().take(front).filter(|(entry, _)| !entry.waits()).collect();
     if fits(&holders) {
         let (waiter, remaining) = ahead.iter().enumerate().find(|(at, (entry, _))| *at >= front || entry.waits())?.1;
-        return Some(Refusal::by(format!("{}, which waits for it", waiter.owner), *remaining));
+        let owner = if waiter.reserves() { "another caller" } else { &waiter.owner };
+        return Some(Refusal::by(format!("{owner}, which waits for it"), *remaining));
     }
     // One permit is enough for the next caller. A writer needs all readers to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;
@@ -40,6 +41,11 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     let (holder, remaining) =
         if is_alike { holders.iter().min_by_key(by_end) } else { holders.iter().max_by_key(by_end) }?;
     Some(Refusal::by_several(&holder.owner, holders.len() - 1, *remaining))
+}
+
+/// Whether a caller of this mode may evict the entry. A reservation keeps out only those who would share the lock in another mode.
+pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
+    entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }
 
 /// Whether callers of another mode share the lock. They may come and go without end.
@@ -89,7 +95,7 @@ mod tests {
         let second = Duration::from_secs(1);
         let lock = |owner, mode| Lock { mode, owner, ..Lock::new("k", "t", second) };
         let (anna, ben) = (Entry::holding(&lock("anna", Read)), Entry::holding(&lock("ben", Read)));
-        let (cara, other) = (Entry::waiting(&lock("cara", Exclusive), second, second), Entry::foreign("etcdctl"));
+        let (cara, other) = (Entry::waiting(&lock("cara", Exclusive), 2 * second, second), Entry::foreign("etcdctl"));
         let named = |entries: &[&Entry], mode| {
             let ahead: Vec<_> = entries.iter().zip(1..).map(|(entry, left)| (*entry, second * left)).collect();
             refusal(&ahead, mode).map(|refusal| refusal.holder).unwrap_or_default()
