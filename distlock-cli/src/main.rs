@@ -13,6 +13,7 @@ mod escape;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use distlock::LockManager;
 use tracing::Level;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
@@ -47,22 +48,40 @@ async fn execute(Arguments { command, store, json, .. }: Arguments) -> Outcome {
         Command::Schedule(job) => run::schedule(&store, job).await,
         #[cfg(not(unix))]
         Command::Run(_) | Command::Schedule(_) => Err(Failure::new("`run` and `schedule` need Unix")),
-        Command::List { prefix, in_doubt: true, .. } => locks::doubts(&store.connect().await?, &prefix, output).await,
-        Command::List { prefix, jobs: true, .. } => locks::jobs(&store.connect().await?, &prefix, output).await,
-        Command::List { prefix, watch: false, .. } => locks::list(&store.connect().await?, &prefix, output).await,
-        Command::List { prefix, watch: true, .. } => locks::watch(&store.connect().await?, &prefix, output).await,
-        Command::Show { key, result } => locks::show(&store.connect().await?, &key, result, output).await,
-        Command::Revoke { key, wait } => locks::revoke(&store.connect().await?, &key, wait, output).await,
-        Command::Resolve { key, result } => locks::resolve(&store.connect().await?, &key, &result, output).await,
-        Command::Forget { key, in_doubt } => locks::forget(&store.connect().await?, &key, in_doubt, output).await,
-        Command::Migrate => locks::migrate(&store.connect().await?, output).await,
-        Command::Doctor => doctor::doctor(&store.builder()?.build_lazy()?, output).await,
+        Command::Doctor => {
+            let locks = store.builder()?.build_lazy()?;
+            let outcome = doctor::doctor(&locks, output).await;
+            locks.store().disconnect().await;
+            outcome
+        }
         Command::Completions { shell } => {
             // The generator panics if it can't write.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "distlock", &mut script);
             output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
         }
+        command => {
+            let locks = store.connect().await?;
+            let outcome = operate(&locks, command, output).await;
+            locks.store().disconnect().await;
+            outcome
+        }
+    }
+}
+
+async fn operate(locks: &LockManager, command: Command, output: Output) -> Outcome {
+    match command {
+        Command::List { prefix, in_doubt: true, .. } => locks::doubts(locks, &prefix, output).await,
+        Command::List { prefix, jobs: true, .. } => locks::jobs(locks, &prefix, output).await,
+        Command::List { prefix, watch: false, .. } => locks::list(locks, &prefix, output).await,
+        Command::List { prefix, watch: true, .. } => locks::watch(locks, &prefix, output).await,
+        Command::Show { key, result } => locks::show(locks, &key, result, output).await,
+        Command::Revoke { key, wait } => locks::revoke(locks, &key, wait, output).await,
+        Command::Resolve { key, result } => locks::resolve(locks, &key, &result, output).await,
+        Command::Forget { key, in_doubt } => locks::forget(locks, &key, in_doubt, output).await,
+        Command::Migrate => locks::migrate(locks, output).await,
+        // `execute` handles these.
+        Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => Ok(0),
     }
 }
 

@@ -152,6 +152,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
+    /// Closes the connections in an orderly way, at the end of a shutdown. Another lock manager may share the store, so it must connect again
+    /// if it is used afterwards. By default, this does nothing.
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        Box::pin(ready(()))
+    }
+
     /// Names the part of the store that has a key, without a request. This turns on distlock's outage handling for the store: a circuit
     /// breaker and a limit on requests in flight, for each shard. By default, a store has neither.
     ///

@@ -1,9 +1,11 @@
 //! What starts tasks, and makes the tokens. In tests, a simulation can take its place.
 
+use std::time::Duration;
 use std::{io, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
+use tokio::time::Timeout;
 use uuid::Uuid;
 
 /// The name of the thread that renews the leases.
@@ -56,6 +58,12 @@ impl IoThread {
     pub(crate) fn start(name: &str) -> io::Result<IoThread> {
         let (alive, dropped) = oneshot::channel();
         Ok(IoThread { runtime: start(name, async { drop(dropped.await) })?, _alive: alive })
+    }
+
+    /// Bounds `future` by a time that this thread counts.
+    pub(crate) fn timeout<F: Future>(&self, time: Duration, future: F) -> Timeout<F> {
+        let _entered = self.runtime.enter();
+        tokio::time::timeout(time, future)
     }
 }
 

@@ -32,8 +32,6 @@ pub(crate) enum Capability {
     Queue,
     /// Read-write locks and semaphores.
     Shared,
-    /// A caller that retries reserves a shared lock for a moment, and takes no position in the queue.
-    Reservations,
     Fencing,
     /// Saved results of idempotent calls.
     Results,

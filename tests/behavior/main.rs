@@ -29,11 +29,11 @@ use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
 use crate::context::{Context, LONG};
-use crate::fixture::Capability::{self, Fencing, Queue, Reservations, Results, Servers, Shared, Url};
+use crate::fixture::Capability::{self, Fencing, Queue, Results, Servers, Shared, Url};
 use crate::fixture::{Files, Fixture, Memory, Redis, Route};
 use crate::suite::Test;
 
-const ALL: &[Capability] = &[Queue, Shared, Reservations, Fencing, Results, Servers, Url];
+const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Url];
 
 fn stores() -> Vec<Store> {
     let mut stores = vec![
@@ -56,15 +56,11 @@ fn stores() -> Vec<Store> {
         Store::new("pgbouncer", ALL, fixture::postgres::Postgres::pooled).variant_of("postgres"),
     ]);
     #[cfg(feature = "mysql")]
-    stores.push(Store::new("mysql", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::mysql::Mysql::start));
+    stores.push(Store::new("mysql", ALL, fixture::mysql::Mysql::start));
     #[cfg(feature = "etcd")]
-    stores.push(Store::new("etcd", &[Queue, Shared, Fencing, Results, Servers, Url], fixture::etcd::Etcd::start));
+    stores.push(Store::new("etcd", ALL, fixture::etcd::Etcd::start));
     #[cfg(feature = "zookeeper")]
-    stores.push(Store::new(
-        "zookeeper",
-        &[Queue, Shared, Fencing, Results, Servers, Url],
-        fixture::zookeeper::ZooKeeper::start,
-    ));
+    stores.push(Store::new("zookeeper", ALL, fixture::zookeeper::ZooKeeper::start));
     #[cfg(feature = "kubernetes")]
     stores.push(Store {
         is_missing: harness::kubernetes::is_missing(),

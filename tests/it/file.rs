@@ -1,5 +1,7 @@
 //! What only the file store has: its files, and processes that are killed while they write them.
 
+pub(crate) mod limits;
+
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -102,6 +104,33 @@ async fn a_damaged_record_stops_its_key_and_no_other() {
     }
     fs::write(path, whole).unwrap();
     assert_eq!(pay(&locks, "order:1", 2).await.unwrap(), 1);
+}
+
+/// A power failure leaves a file that wasn't synced empty, or filled with zeros.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
+    for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
+        for lost in [&[][..], &[0; 200]] {
+            let folder = Folder::new();
+            let locks = connect(&folder.url()).await;
+            if has_result {
+                pay(&locks, "k", 1).await.unwrap();
+            }
+            hold(locks.lock("k").fencing_token(has_token)).await.release().await.unwrap();
+            let _plain = hold(locks.lock("k")).await;
+            fs::write(&folder.files("")[0], lost).unwrap();
+            let next = connect(&folder.url()).await.lock("k").acquire().await;
+            assert_eq!(next.is_ok(), !has_result && !has_token, "{next:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn doctor_warns_of_a_temporary_folder() {
+    let folder = Folder::on_disk();
+    let findings = connect(&folder.url()).await.diagnose().await;
+    assert!(findings.iter().any(|finding| finding.found.contains("a temporary one")), "{findings:?}");
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@
 #![cfg_attr(not(feature = "redis"), allow(dead_code, reason = "some tools serve only tests with servers"))]
 
 mod calls;
+mod clock_steps;
 mod events;
 mod fixture;
 mod roles;

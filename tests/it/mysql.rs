@@ -1,5 +1,7 @@
 //! What only MySQL and MariaDB have: their table, their settings and their ways to connect.
 
+mod client;
+
 use distlock::{LockManager, Severity};
 use harness::certificates::Certificates;
 use harness::eventually::eventually;
@@ -25,10 +27,17 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
     }
     crate::config::prefixes_are_apart(&server.url()).await;
 
-    server.run("CREATE USER few; GRANT SELECT, INSERT, DELETE ON shop.distlock_records TO few").await;
-    let few = connect(&format!("mysql://few@/shop?socket={}", server.socket())).await;
-    assert!(few.lock("k").acquire().await.unwrap_err().to_string().contains("our user needs SELECT"));
-    server.run("GRANT UPDATE ON shop.distlock_records TO few").await;
+    // A user who may only read can look at locks. One who could acquire a lock and not release it is refused.
+    server.run("CREATE USER few; GRANT SELECT ON shop.distlock_records TO few").await;
+    let url = format!("mysql://few@/shop?socket={}", server.socket());
+    let few = connect(&url).await;
+    assert!(few.status("a").await.unwrap().result.is_some());
+    for right in ["INSERT", "UPDATE"] {
+        server.run(&format!("GRANT {right} ON shop.distlock_records TO few")).await;
+        assert!(refusal(url.clone()).await.contains("our user needs SELECT"));
+        assert!(few.lock("k").acquire().await.unwrap_err().to_string().contains("our user needs SELECT"));
+    }
+    server.run("GRANT DELETE ON shop.distlock_records TO few").await;
     cycle(&few, "k").await;
 
     server.run("UPDATE shop.distlock_records SET record = 'record 2' WHERE name = 'a'; COMMIT").await;

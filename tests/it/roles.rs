@@ -13,9 +13,11 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "redis")]
     ("clocks: hold", redis::clocks::hold_all_modes),
     ("file: work", file::work),
+    ("file: work within limits", file::limits::work_within_limits),
     ("http: serve", http::service::serve),
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),
+    ("misuse: fork", misuse::fork_and_install),
     ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "metrics")]

@@ -10,6 +10,7 @@
 )]
 
 mod doctor;
+mod folders;
 mod input;
 mod options;
 mod output;

@@ -261,6 +261,9 @@ impl Engine {
         // Until then, results may still be saved.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.settled()).await;
         self.watchdog.report_unsaved_results();
+        if self.watchdog.ensure_not_forked().is_ok() {
+            self.wait_for(GRACE, self.store.disconnect()).await;
+        }
     }
 
     /// Returns whether the event has happened in time.

@@ -46,6 +46,8 @@ pub(crate) enum Cause {
     LeaseNotFound,
     Compacted,
     NotImplemented,
+    /// Our user may acquire a lock, and lacks a right to renew or release it.
+    IncompleteRights,
 }
 
 impl StoreError {

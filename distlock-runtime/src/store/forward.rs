@@ -18,6 +18,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).connect()
     }
 
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        (**self).disconnect()
+    }
+
     fn shard(&self, key: &str) -> Option<Shard> {
         (**self).shard(key)
     }

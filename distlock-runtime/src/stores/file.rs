@@ -2,22 +2,24 @@
 
 mod folder;
 mod tree;
+mod disk;
 mod envelope;
 mod diagnose;
 #[cfg(fuzzing)]
 pub(super) mod fuzz;
 
-use std::fmt;
-use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
+
+use rustix::io::Errno;
 
 use self::folder::Folder;
 use self::tree::Tree;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck};
 use super::config::StoreConfig;
 use super::net::url::decoded;
-use super::record::backend::{Backend, Change, Found, Page, Reply, Search};
+use super::record::backend::{Backend, Change, Found, Page, Reply, Search, damaged};
 use super::record::store::RecordStore;
 use crate::LockError;
 use crate::error::invalid;
@@ -53,58 +55,82 @@ fn path(url: &str) -> Result<PathBuf, LockError> {
 struct Files(Arc<Folder>);
 
 impl Files {
-    /// A disk may stall, so no I/O runs on the thread that all steps share.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Folder) -> Reply<T> + Send + 'static) -> Reply<T> {
-        let folder = self.0.clone();
-        tokio::task::spawn_blocking(move || work(&folder))
-            .await
-            .map_err(|error| StoreError::unanswered(error.to_string()))?
+    /// Ends a request: it takes back the spare descriptors that it has used, and names `path` in its error.
+    fn finish<T>(&self, outcome: io::Result<T>, path: impl FnOnce(&Folder) -> PathBuf) -> Reply<T> {
+        self.0.tree.keep_spares();
+        outcome.map_err(|error| explain(&path(&self.0), &error))
     }
 }
 
 impl Backend for Files {
-    /// While the file is open, no other one can get its inode.
-    type Version = File;
+    /// The bytes of the file. Two files with the same bytes are the same state, and a step keeps no descriptor open.
+    type Version = Vec<u8>;
     /// The number of a subfolder.
     type Cursor = u8;
 
+    /// What usually stays in the page cache runs on the store's thread, since a change of threads would take longer.
+    const MAY_BLOCK: bool = true;
+
     async fn connect(&self) -> Reply<()> {
-        self.blocking(Folder::connect).await
+        self.finish(self.0.connect(), |folder| folder.tree.root.clone())
     }
 
     async fn ping(&self) -> Reply<()> {
-        self.blocking(Folder::ping).await
+        self.finish(self.0.ping().await, |folder| folder.tree.records())
     }
 
-    async fn get(&self, key: &str) -> Reply<Found<File>> {
-        let key = key.to_owned();
-        self.blocking(move |folder| folder.get(&key)).await
+    async fn get(&self, key: &str) -> Reply<Found<Vec<u8>>> {
+        self.finish(self.0.get(key).await, |folder| folder.path(key))?.ok_or_else(|| damaged(&self.locate(key)))
     }
 
-    async fn put_if(&self, key: &str, old: Option<File>, change: Change) -> Reply<bool> {
-        let key = key.to_owned();
-        self.blocking(move |folder| folder.put_if(&key, old, &change)).await
+    async fn put_if(&self, key: &str, old: Option<Vec<u8>>, change: Change) -> Reply<bool> {
+        match self.finish(self.0.put_if(key, old.as_deref(), &change).await, |folder| folder.path(key))? {
+            Some(synced) => self.finish(synced, |folder| folder.path(key)).map_err(StoreError::after_unanswered)?,
+            None => return Ok(false),
+        }
+        Ok(true)
     }
 
     async fn keys(&self, search: Search, from: Option<u8>) -> Reply<Page<u8>> {
         // A process that ends soon sweeps only one page.
         let number = from.unwrap_or_else(|| if search == Search::Expired { fastrand::u8(..) } else { 0 });
         let next = if search == Search::Expired { Some(number.wrapping_add(1)) } else { number.checked_add(1) };
-        Ok((self.blocking(move |folder| folder.keys(number, search)).await?, next))
+        let keys = self.0.off_thread(move |folder| folder.keys(number, search)).await;
+        Ok((self.finish(keys, |folder| folder.tree.records().join(format!("{number:02x}")))?, next))
     }
 
     async fn diagnose(&self) -> Vec<Finding> {
-        self.blocking(|folder| Ok(diagnose::file_system(&folder.tree.root))).await.into_iter().collect()
+        self.0.off_thread(|folder| Ok(diagnose::diagnose(&folder.tree))).await.unwrap_or_default()
     }
 
     fn locate(&self, key: &str) -> String {
-        self.0.locate(key)
+        format!("the file `{}`", self.0.path(key).display())
     }
 }
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the folder `{}`", self.0.tree.records().display())
+    }
+}
+
+fn explain(path: &Path, error: &io::Error) -> StoreError {
+    use io::ErrorKind::{
+        InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied, QuotaExceeded,
+        ReadOnlyFilesystem, StorageFull, Unsupported,
+    };
+
+    let text = format!("`{}` can't be used: {error}", path.display());
+    match error.kind() {
+        StorageFull | QuotaExceeded => StoreError::transient(format!("{text}; free some space on this disk")),
+        PermissionDenied | ReadOnlyFilesystem => StoreError::permanent(format!(
+            "{text}; this user must be able to write in the folder and below it, and to enter its parents"
+        )),
+        InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => StoreError::permanent(text),
+        _ if Errno::from_io_error(error) == Some(Errno::LOOP) => {
+            StoreError::permanent(format!("{text}; distlock follows no symbolic link inside its folder"))
+        }
+        _ => StoreError::transient(text),
     }
 }
 

@@ -4,6 +4,10 @@ mod table;
 mod diagnose;
 mod lane;
 mod pool;
+mod servers;
+mod connection;
+mod relay;
+mod cache;
 mod errors;
 mod url;
 
@@ -22,6 +26,6 @@ use crate::store::Store;
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("MySQL", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
-    // The pool gives up on a silent server after one `connect_timeout`.
+    // A silent server is given up after one `connect_timeout`.
     Ok(Arc::new(RecordStore::new(table, config.connect_timeout() * MOST_ROUND_TRIPS)?))
 }

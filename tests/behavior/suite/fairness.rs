@@ -6,13 +6,14 @@ use super::*;
 
 tests![
     readers_do_not_starve_writers(Shared),
-    retrying_writer_does_not_starve_readers(Reservations),
-    reservation_admits_only_writers_and_expires(Reservations),
-    reservation_overtakes_the_queue(Reservations, Queue),
+    retrying_writer_does_not_starve_readers(Shared),
+    reservation_admits_only_writers_and_expires(Shared),
+    reservation_overtakes_the_queue(Shared, Queue),
+    retrying_call_blocks_no_free_key(Shared),
     waiter_leaves_no_reservation(Shared, Queue, Fencing)
 ];
 
-pub(super) const RESERVED: &str = "another caller, which waits for it";
+const RESERVED: &str = "another caller, which waits for it";
 
 async fn is_reserved(request: LockRequest) -> bool {
     matches!(request.run(returns(1)).await, Err(LockError::Busy { holder, .. }) if holder == RESERVED)
@@ -49,6 +50,22 @@ async fn retrying_writer_does_not_starve_readers(cx: &Context) {
             until("a reservation", async || is_reserved(reader()).await).await;
             drop(hold(reader().retry(u32::MAX)).await);
         }
+    })
+    .await;
+}
+
+async fn retrying_call_blocks_no_free_key(cx: &Context) {
+    let reader = |key| Read.of(cx.other.lock(key));
+    let _kept = hold(reader("b")).await;
+    poll_until(cx.locks.lock_all(["a", "b"]).retry(u32::MAX).acquire(), async {
+        // Some stores take the free key for the moment of an attempt.
+        until("the free key during a reservation", async || {
+            is_reserved(reader("b")).await
+                && cx.other.lock("a").run(returns(1)).await.is_ok()
+                && is_reserved(reader("b")).await
+        })
+        .await;
+        drop(hold(reader("a").retry(u32::MAX)).await);
     })
     .await;
 }

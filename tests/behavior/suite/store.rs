@@ -34,7 +34,6 @@ async fn capabilities(cx: &Context) {
         }
     }
     assert_declared(cx, Capability::Queue, cx.locks.store().wait(Lock::new("k", "", TTL), &|_| ()).is_some());
-    assert_declared(cx, Capability::Reservations, cx.has(Capability::Shared) && reserves(cx).await);
     assert_declared(cx, Capability::Servers, cx.fixture.servers().is_some());
     assert_declared(cx, Capability::Url, cx.fixture.address(&cx.namespace).is_some());
 }
@@ -42,18 +41,6 @@ async fn capabilities(cx: &Context) {
 fn assert_declared(cx: &Context, capability: Capability, has_it: bool) {
     let fact = if has_it { "has" } else { "lacks" };
     assert!(cx.has(capability) == has_it, "the store {fact} `{capability:?}`; correct its line in `stores()`");
-}
-
-/// A reservation has no owner. A position in the queue has one.
-async fn reserves(cx: &Context) -> bool {
-    let reader = || Read.of(cx.other.lock("k"));
-    let (_holder, mut outcome) = (hold(reader()).await, Ok(0));
-    let is_refused = async || {
-        outcome = reader().run(returns(1)).await;
-        outcome.is_err()
-    };
-    poll_until(cx.locks.lock("k").retry(u32::MAX).acquire(), until("a refusal", is_refused)).await;
-    outcome.unwrap_err().to_string().contains(fairness::RESERVED)
 }
 
 async fn invalid_keys_send_nothing(cx: &Context) {

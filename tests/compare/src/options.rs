@@ -10,7 +10,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, tls, apart, network, contended,
                      held, redlock, frozen, postgres, postgresheld, stores;
                      for resilience.md: outage, overload, waiters, poolers, cleaning;
-                     for recipes.md: recipes, etcdheld; for operations.md: lists, leaders;
+                     for recipes.md: recipes, someheld, etcdheld; for operations.md: lists, leaders;
                      for records.md: records, hot, growth; for options.md: roundtrip, ratelimit;
                      for builds.md: builds
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";

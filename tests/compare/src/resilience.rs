@@ -40,7 +40,7 @@ const PAGES: [(&str, &str, &[Scenario]); 6] = [
         RESILIENCE,
         &[outage::SCENARIO, overload::SCENARIO, waiters::SCENARIO, poolers::SCENARIO, cleaning::SCENARIO],
     ),
-    ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::HELD]),
+    ("recipes.md", recipes::ABOUT, &[recipes::FREE, recipes::SOME_HELD, recipes::HELD]),
     ("operations.md", operations::ABOUT, &[operations::LISTS, operations::LEADERS]),
     ("records.md", "# Files and MySQL", &[records::FREE, records::HOT, records::GROWTH]),
     ("options.md", "# Options on a local Redis", &[round_trip::SCENARIO, rate_limit::SCENARIO]),

@@ -11,6 +11,7 @@ macro_rules! forward_store {
         fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> { self.$inner.check(lock) }
     };
     (@connect $inner:ident) => { fn connect(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.connect() } };
+    (@disconnect $inner:ident) => { fn disconnect(&self) -> Boxed<'_, ()> { self.$inner.disconnect() } };
     (@shard $inner:ident) => { fn shard(&self, key: &str) -> Option<Shard> { self.$inner.shard(key) } };
     (@ping $inner:ident) => {
         fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> { self.$inner.ping(lock) }

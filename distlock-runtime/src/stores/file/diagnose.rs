@@ -1,15 +1,59 @@
-//! Judges the file system that has the folder.
+//! Judges the folder: its file system, its place, and the rights below it.
 
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
 
-use crate::store::Finding;
+use rustix::fs::{Access, access};
+
+use super::tree::Tree;
+use crate::store::{Finding, Severity};
+
+/// How many files of each subfolder are looked at.
+const SAMPLE: usize = 100;
 
 const CHECK: &str = "file system";
 
 const FIX: &str = "use a local disk; processes on several machines need another store";
 
+pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
+    [file_system(&tree.root)].into_iter().chain(place(&tree.root)).chain(rights(tree)).collect()
+}
+
+fn place(root: &Path) -> Option<Finding> {
+    let root = root.canonicalize().ok()?;
+    let temporary = ["/tmp".into(), "/var/tmp".into(), env::temp_dir()];
+    temporary.iter().flat_map(|folder| folder.canonicalize()).find(|folder| root.starts_with(folder))?;
+    let found = "the folder is a temporary one, which the system may empty, or keep apart for each service";
+    Some(Finding::warning("persistence", found, "use a folder below `/var/lib` or `~/.local/state`"))
+}
+
+/// Finds a subfolder or a file that this user can't use, or else one that the root's group can't.
+fn rights(tree: &Tree) -> Option<Finding> {
+    let is_shared = tree.root.metadata().ok()?.mode() & 0o020 != 0;
+    let with_files = |folder: PathBuf| {
+        let files = fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        [folder]
+            .into_iter()
+            .chain(files.filter(|file| file.file_name().is_some_and(|name| name.len() == 64)).take(SAMPLE))
+    };
+    let subfolders = (0..256).map(|number| tree.records().join(format!("{number:02x}")));
+    let problems = [tree.records()].into_iter().chain(subfolders.flat_map(with_files)).filter_map(|path| {
+        let found = path.metadata().ok()?;
+        let needed =
+            if found.is_dir() { Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK } else { Access::READ_OK };
+        match access(&path, needed) {
+            Err(rustix::io::Errno::ACCESS) => Some((Severity::Error, "this user", path)),
+            _ => (is_shared && found.mode() & 0o040 == 0).then_some((Severity::Warning, "the folder's group", path)),
+        }
+    });
+    let (severity, who, path) = problems.max()?;
+    let fix = "put all users into the folder's group, and run `chgrp -R <group>` and `chmod -R g+rwX` on the folder";
+    Some(Finding::problem(severity, "permissions", format!("{who} can't use `{}`", path.display()), fix))
+}
+
 #[cfg(target_os = "linux")]
-pub(super) fn file_system(folder: &Path) -> Finding {
+fn file_system(folder: &Path) -> Finding {
     // The type is signed on some platforms, and has 32 bits on all.
     match rustix::fs::statfs(folder).map(|system| i128::from(system.f_type) & 0xFFFF_FFFF) {
         Ok(magic) => judge(magic),
@@ -18,7 +62,7 @@ pub(super) fn file_system(folder: &Path) -> Finding {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn file_system(_: &Path) -> Finding {
+fn file_system(_: &Path) -> Finding {
     Finding::unknown(CHECK, "distlock recognizes network file systems only on Linux", FIX)
 }
 
@@ -52,7 +96,6 @@ fn judge(magic: i128) -> Finding {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use crate::store::Severity;
 
     #[test]
     fn a_network_file_system_is_an_error() {

@@ -1,24 +1,28 @@
 //! Compare-and-swap on files. A record is written under another name, and then put in place in one step. So a reader needs no lock, and
 //! a process that is killed leaves the old record or the new one.
 //!
-//! A hard link creates a record, and fails if there is one. To replace or delete a record, a writer takes `flock` on the file that it has
-//! read, and checks that this still has the name. A process that is paused just then blocks this one key.
+//! A hard link creates a record, and fails if there is one. To replace or delete a record, a writer takes `flock` on its file, and checks
+//! that this still has the name and the bytes that were read. A process that is paused just then blocks this one key.
+//!
+//! A file with a result or a fencing token is synced before it is put in place. Any other file isn't, because a power failure ends its
+//! holders, too. It is created with the sticky bit, and if it turns out to be damaged, it counts as an empty record.
 
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, flock, fstat, linkat, renameat, statat, unlinkat};
+use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, flock, fstat, linkat, renameat, statat, unlinkat};
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 
+use super::disk::Disk;
 use super::envelope::{self, LONGEST_HEAD};
-use super::tree::{Tree, existing, open, temporary_name};
+use super::tree::{Tree, existing, temporary_name};
 use crate::clock::unix_micros;
-use crate::store::StoreError;
-use crate::stores::record::backend::{Change, Found, Reply, Search, damaged};
+use crate::stores::record::backend::{Change, Found, Search};
 use crate::sync::Mutex;
 
 /// A record with the longest result and 10,000 holders has less than a quarter of this.
@@ -32,83 +36,112 @@ const WRITTEN_BACK: u64 = 60;
 
 pub(super) struct Folder {
     pub(super) tree: Tree,
+    disk: Disk,
     /// For each subfolder, the file whose last swap has failed.
     contended: [Mutex<String>; 256],
 }
 
 impl Folder {
     pub(super) fn new(tree: Tree) -> Folder {
-        Folder { tree, contended: std::array::from_fn(|_| Mutex::default()) }
+        Folder { tree, disk: Disk::new(), contended: std::array::from_fn(|_| Mutex::default()) }
     }
 
-    pub(super) fn locate(&self, key: &str) -> String {
-        format!("the file `{}`", self.path(key).display())
-    }
-
-    fn path(&self, key: &str) -> PathBuf {
+    pub(super) fn path(&self, key: &str) -> PathBuf {
         let (number, name) = hash(key);
         self.tree.records().join(format!("{number:02x}/{name}"))
     }
 
-    pub(super) fn connect(&self) -> Reply<()> {
-        self.tree.root().map(drop).map_err(|error| explain(&self.tree.root, &error))
+    /// Tries what the file system needs for a swap. A user who can't create a file may still look at locks, and can't acquire one.
+    pub(super) fn connect(&self) -> io::Result<()> {
+        let root = self.tree.root()?;
+        let Ok((probe, file)) = self.temporary(&root, "", true) else { return Ok(()) };
+        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        probe.link(&Temporary { folder: &root, name: temporary_name() }.name).map(drop)
     }
 
-    pub(super) fn ping(&self) -> Reply<()> {
-        let written = self.for_writing(0).and_then(|folder| self.temporary(&folder, "ping").map(drop));
-        written.map_err(|error| explain(&self.tree.records(), &error))
+    pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
+        let folder = self.for_writing(0).await?;
+        let (_probe, file) = self.temporary(&folder, "ping", false)?;
+        self.disk.writer().await?.sync(file).await.map(drop)
     }
 
-    pub(super) fn get(&self, key: &str) -> Reply<Found<File>> {
+    /// Returns `None` if the file is damaged.
+    pub(super) async fn get(self: &Arc<Self>, key: &str) -> io::Result<Option<Found<Vec<u8>>>> {
         let ((number, name), now) = (hash(key), unix_micros());
-        let failed = |error| explain(&self.path(key), &error);
-        let none = Found { record: None, now };
-        let Some(folder) = self.tree.subfolder(number, false).map_err(failed)? else { return Ok(none) };
-        let Some((bytes, file)) = read(&folder, &name, LONGEST_FILE).map_err(failed)? else { return Ok(none) };
-        let text = envelope::unwrap(key, &bytes).ok_or_else(|| damaged(&self.locate(key)))?;
+        let found = self.tree.subfolder(number, false)?.map(|folder| self.read(&folder, &name, LONGEST_FILE));
+        let Some((bytes, file)) = found.transpose()?.flatten() else { return Ok(Some(Found { record: None, now })) };
+        let text = match envelope::unwrap(key, &bytes) {
+            Some(text) => text.to_owned(),
+            None if is_expendable(&file) => "record 1\n".to_owned(),
+            None => return Ok(None),
+        };
         // Its writer may not have synced the folder yet, and a result that was replayed must not vanish.
         if text.contains("\nresult ") && !is_older(&file, WRITTEN_BACK) {
-            folder.sync_all().map_err(failed)?;
+            drop(file);
+            self.off_thread(move |folder| {
+                folder.tree.subfolder(number, false)?.as_ref().map_or(Ok(()), File::sync_all)
+            })
+            .await?;
         }
-        Ok(Found { record: Some((text.to_owned(), file)), now })
+        Ok(Some(Found { record: Some((text, bytes)), now }))
     }
 
-    pub(super) fn put_if(&self, key: &str, old: Option<File>, change: &Change) -> Reply<bool> {
+    /// Returns `None` if the file has changed. Otherwise, the record is in place, and this returns whether it is as durable as it has to be.
+    pub(super) async fn put_if(
+        self: &Arc<Self>,
+        key: &str,
+        old: Option<&[u8]>,
+        change: &Change,
+    ) -> io::Result<Option<io::Result<()>>> {
         let (number, name) = hash(key);
-        let failed = |error| explain(&self.path(key), &error);
-        let folder = self.for_writing(number).map_err(failed)?;
+        // A request that waits for its turn at the disk keeps no descriptor open.
+        let mut folder = self.for_writing(number).await?;
+        let mut writer = None;
+        if !change.is_expendable {
+            drop(folder);
+            writer = Some(self.disk.writer().await?);
+            folder = self.tree.subfolder(number, false)?.ok_or(ErrorKind::NotFound)?;
+        }
         // Whoever has lost a race locks before the slow write. Otherwise, a busy process would always be ahead.
         let contended = self.contended.get(usize::from(number));
         let has_lost = contended.is_some_and(|last| *last.lock() == name);
-        if let Some(old) = old.as_ref().filter(|_| has_lost)
-            && !claim(&folder, &name, old).map_err(failed)?
-        {
-            return Ok(false);
+        let mut locked = None;
+        if let Some(old) = old.filter(|_| has_lost) {
+            locked = self.claim(&folder, &name, old)?;
+            if locked.is_none() {
+                return Ok(None);
+            }
         }
-        let new = envelope::wrap(key, change).map(|text| self.temporary(&folder, &text)).transpose().map_err(failed)?;
-        let is_swapped = swap(&folder, &name, old, new).map_err(failed)?;
+        let mut new = None;
+        if let Some(text) = envelope::wrap(key, change) {
+            let (temporary, file) = self.temporary(&folder, &text, change.is_expendable)?;
+            match &writer {
+                Some(writer) => drop(writer.sync(file).await?),
+                // Some systems drop the sticky bit of a file.
+                None if !is_expendable(&file) => drop(self.disk.writer().await?.sync(file).await?),
+                None => {}
+            }
+            new = Some(temporary);
+        }
+        let is_swapped = self.swap(&folder, &name, old, locked, new)?;
         if let Some(last) = contended.filter(|_| has_lost || !is_swapped) {
             *last.lock() = if is_swapped { String::new() } else { name };
         }
-        if is_swapped && change.is_durable {
-            folder.sync_all().map_err(|error| failed(error).after_unanswered())?;
-        }
-        Ok(is_swapped)
+        Ok(match writer {
+            Some(writer) if is_swapped && change.is_durable => Some(writer.sync(folder).await.map(drop)),
+            _ => is_swapped.then_some(Ok(())),
+        })
     }
 
     /// A damaged file is left out. The calls for its key get the error.
-    pub(super) fn keys(&self, number: u8, search: Search) -> Reply<Vec<String>> {
-        self.search(number, search).map_err(|error| explain(&self.tree.records().join(format!("{number:02x}")), &error))
-    }
-
-    fn search(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
+    pub(super) fn keys(&self, number: u8, search: Search) -> io::Result<Vec<String>> {
         let (mut keys, now) = (Vec::new(), unix_micros());
         let Some(folder) = self.tree.subfolder(number, false)? else { return Ok(keys) };
         for entry in Dir::read_from(&folder)? {
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
             if name.len() == 64 && name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                let file = read(&folder, name, LONGEST_HEAD);
+                let file = self.read(&folder, name, LONGEST_HEAD);
                 // A list must not leave out a lock in silence, and one file must not stop the sweep.
                 let file = if search == Search::Held { file? } else { file.ok().flatten() };
                 let head = file
@@ -116,7 +149,7 @@ impl Folder {
                     .filter(|head| if search == Search::Held { head.held_until > now } else { head.expires <= now });
                 keys.extend(head.map(|head| head.key).filter(|key| hash(key) == (number, name.to_owned())));
             } else if name.strip_suffix(".new").is_some_and(|stem| uuid::Uuid::try_parse(stem).is_ok())
-                && open(&folder, name, OFlags::RDONLY).is_ok_and(|file| is_older(&file, ABANDONED))
+                && self.tree.open(&folder, name, OFlags::RDONLY).is_ok_and(|file| is_older(&file, ABANDONED))
             {
                 let _ = unlinkat(&folder, name, AtFlags::empty());
             }
@@ -124,18 +157,72 @@ impl Folder {
         Ok(keys)
     }
 
-    fn for_writing(&self, number: u8) -> io::Result<File> {
-        self.tree.subfolder(number, true)?.ok_or_else(|| ErrorKind::NotFound.into())
+    pub(super) async fn off_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let folder = self.clone();
+        self.disk.writer().await?.run(move || work(&folder)).await
     }
 
-    /// The file is always synced: otherwise a power failure could leave an empty record, which stops its key.
-    fn temporary<'a>(&self, folder: &'a File, text: &str) -> io::Result<Temporary<'a>> {
+    async fn for_writing(self: &Arc<Self>, number: u8) -> io::Result<File> {
+        match self.tree.subfolder(number, false)? {
+            Some(folder) => Ok(folder),
+            None => {
+                self.off_thread(move |folder| Ok(folder.tree.subfolder(number, true)?.ok_or(ErrorKind::NotFound)?))
+                    .await
+            }
+        }
+    }
+
+    fn temporary<'a>(&self, folder: &'a File, text: &str, is_expendable: bool) -> io::Result<(Temporary<'a>, File)> {
         let temporary = Temporary { folder, name: temporary_name() };
-        let mut file = open(folder, &temporary.name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let sticky = if is_expendable { Mode::SVTX } else { Mode::empty() };
+        let mut file = self.tree.open_with(folder, &temporary.name, flags, sticky)?;
         self.tree.adopt(&file, 0o660)?;
         file.write_all(text.as_bytes())?;
-        file.sync_data()?;
-        Ok(temporary)
+        Ok((temporary, file))
+    }
+
+    /// `locked` is the file of `old`, if the caller has claimed it already.
+    fn swap(
+        &self,
+        folder: &File,
+        name: &str,
+        old: Option<&[u8]>,
+        locked: Option<File>,
+        new: Option<Temporary<'_>>,
+    ) -> io::Result<bool> {
+        let Some(old) = old else { return new.map_or(Ok(true), |new| new.link(name)) };
+        let locked = if locked.is_some() { locked } else { self.claim(folder, name, old)? };
+        match new {
+            _ if locked.is_none() => return Ok(false),
+            Some(new) => renameat(folder, &new.name, folder, name)?,
+            None => unlinkat(folder, name, AtFlags::empty())?,
+        }
+        Ok(true)
+    }
+
+    /// Locks a record's file until it is closed. Returns `None` if the record is no longer `old`, or is being replaced.
+    fn claim(&self, folder: &File, name: &str, old: &[u8]) -> io::Result<Option<File>> {
+        let Some((_, file)) = self.read(folder, name, LONGEST_FILE)?.filter(|(bytes, _)| bytes == old) else {
+            return Ok(None);
+        };
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) => return Ok(None),
+            locked => locked?,
+        }
+        let (own, named) =
+            (fstat(&file)?, existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?);
+        Ok(named.is_some_and(|named| (named.st_dev, named.st_ino) == (own.st_dev, own.st_ino)).then_some(file))
+    }
+
+    fn read(&self, folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
+        let Some(file) = existing(self.tree.open(folder, name, OFlags::RDONLY))? else { return Ok(None) };
+        let mut bytes = Vec::with_capacity(1_024);
+        (&file).take(limit).read_to_end(&mut bytes)?;
+        Ok(Some((bytes, file)))
     }
 }
 
@@ -146,66 +233,31 @@ fn hash(key: &str) -> (u8, String) {
     (hash.first().copied().unwrap_or_default(), name)
 }
 
-/// Locks `old` until it is closed. Returns `false` if it is no longer the record, or is being replaced.
-fn claim(folder: &File, name: &str, old: &File) -> io::Result<bool> {
-    match flock(old, FlockOperation::NonBlockingLockExclusive) {
-        Err(Errno::WOULDBLOCK) => return Ok(false),
-        locked => locked?,
-    }
-    let (old, named) = (fstat(old)?, existing(statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).map_err(Into::into))?);
-    Ok(named.is_some_and(|named| (named.st_dev, named.st_ino) == (old.st_dev, old.st_ino)))
-}
-
-fn swap(folder: &File, name: &str, old: Option<File>, new: Option<Temporary<'_>>) -> io::Result<bool> {
-    match (old, new) {
-        (None, None) => {}
-        (None, Some(new)) => match linkat(folder, &new.name, folder, name, AtFlags::empty()) {
-            Err(Errno::EXIST) => return Ok(false),
-            linked => linked?,
-        },
-        (Some(old), _) if !claim(folder, name, &old)? => return Ok(false),
-        (Some(_locked), Some(new)) => renameat(folder, &new.name, folder, name)?,
-        (Some(_locked), None) => unlinkat(folder, name, AtFlags::empty())?,
-    }
-    Ok(true)
-}
-
-fn read(folder: &File, name: &str, limit: u64) -> io::Result<Option<(Vec<u8>, File)>> {
-    let Some(file) = existing(open(folder, name, OFlags::RDONLY))? else { return Ok(None) };
-    let mut bytes = Vec::with_capacity(1_024);
-    (&file).take(limit).read_to_end(&mut bytes)?;
-    Ok(Some((bytes, file)))
+fn is_expendable(file: &File) -> bool {
+    file.metadata().is_ok_and(|file| file.mode() & 0o1000 != 0)
 }
 
 fn is_older(file: &File, seconds: u64) -> bool {
     file.metadata().is_ok_and(|file| file.mtime().unsigned_abs() + seconds < unix_micros() / 1_000_000)
 }
 
-fn explain(path: &Path, error: &io::Error) -> StoreError {
-    use ErrorKind::{
-        InvalidFilename, InvalidInput, IsADirectory, NotADirectory, PermissionDenied, ReadOnlyFilesystem, Unsupported,
-    };
-
-    let text = format!("`{}` can't be used: {error}", path.display());
-    match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            StoreError::transient(format!("{text}; free some space on this disk"))
-        }
-        PermissionDenied | ReadOnlyFilesystem => {
-            StoreError::permanent(format!("{text}; this user must be able to write in the folder"))
-        }
-        InvalidFilename | InvalidInput | IsADirectory | NotADirectory | Unsupported => StoreError::permanent(text),
-        _ if Errno::from_io_error(error) == Some(Errno::LOOP) => {
-            StoreError::permanent(format!("{text}; distlock follows no symbolic link inside its folder"))
-        }
-        _ => StoreError::transient(text),
-    }
-}
-
 /// The name of a new record before it is put in place. The name is removed when this is dropped.
 struct Temporary<'a> {
     folder: &'a File,
     name: String,
+}
+
+impl Temporary<'_> {
+    /// Gives the file a further name. Returns `false` if that is taken.
+    fn link(&self, name: &str) -> io::Result<bool> {
+        match linkat(self.folder, &self.name, self.folder, name, AtFlags::empty()) {
+            Err(Errno::EXIST) => Ok(false),
+            Err(Errno::PERM | Errno::OPNOTSUPP) => {
+                Err(io::Error::new(ErrorKind::Unsupported, "its file system allows no hard links; use another one"))
+            }
+            linked => Ok(linked.map(|()| true)?),
+        }
+    }
 }
 
 impl Drop for Temporary<'_> {

@@ -12,7 +12,14 @@ pub fn envelope(data: &[u8]) {
     let (held_until, expires) = stored.map_or((u64::MAX, u64::MAX), |stored| (stored.held_until, stored.expires));
     let record = String::from_utf8_lossy(data);
     let key: String = record.char_indices().take_while(|(at, c)| at + c.len_utf8() <= 1_024).map(|(_, c)| c).collect();
-    let change = Change { record: Some(record.to_string()), held_until, expires, is_durable: false };
+    let change = Change {
+        record: Some(record.to_string()),
+        held_until,
+        expires,
+        is_durable: false,
+        is_expendable: false,
+        guessed_now: None,
+    };
     let file = wrap(&key, &change).unwrap_or_default().into_bytes();
     assert_eq!(unwrap(&key, &file), Some(&*record));
     assert_eq!(unwrap(&format!("{key}x"), &file), None, "the file of another key is accepted");

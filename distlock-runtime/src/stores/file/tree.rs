@@ -4,16 +4,19 @@
 //! symbolic link is followed.
 
 use std::fmt::Write;
-use std::fs::{DirBuilder, File, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat, renameat, unlinkat};
+use rustix::fs::{Access, AtFlags, Mode, OFlags, accessat, chmodat, mkdirat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
+use crate::sync::Mutex;
 use crate::task;
+
+const SPARE_DESCRIPTORS: usize = 8;
 
 pub(super) struct Tree {
     /// That of the URL. Its owner and its permissions count for all below it.
@@ -21,6 +24,8 @@ pub(super) struct Tree {
     /// The name of the prefix's folder.
     prefix: Option<String>,
     has_seen_root: AtomicBool,
+    /// Descriptors that are closed when the process has no other left, so that held locks can still be renewed.
+    spares: Mutex<Vec<File>>,
 }
 
 impl Tree {
@@ -31,7 +36,12 @@ impl Tree {
             let is_plain = byte.is_ascii_lowercase() || byte.is_ascii_digit();
             let _ = if is_plain { name.write_char(byte.into()) } else { write!(name, "%{byte:02X}") };
         }
-        Tree { root, prefix: (!prefix.is_empty()).then_some(name), has_seen_root: false.into() }
+        Tree {
+            root,
+            prefix: (!prefix.is_empty()).then_some(name),
+            has_seen_root: false.into(),
+            spares: Mutex::default(),
+        }
     }
 
     pub(super) fn records(&self) -> PathBuf {
@@ -41,7 +51,7 @@ impl Tree {
     /// The first use creates the root. If it vanishes later, results are gone, and that must not pass unnoticed.
     pub(super) fn root(&self) -> io::Result<File> {
         if !self.has_seen_root.load(Ordering::Relaxed) {
-            create(&self.root)?;
+            create(&self.root, 0o700)?;
             let root = self.root.metadata()?;
             if !root.is_dir() || root.mode() & 0o002 != 0 {
                 let fix =
@@ -52,14 +62,14 @@ impl Tree {
         }
         let gone =
             "the store's folder was deleted or unmounted, with all locks and results; restore it, or create it again";
-        existing(File::open(&self.root))?.ok_or_else(|| io::Error::other(gone))
+        existing(self.with_spares(|| File::open(&self.root)))?.ok_or_else(|| io::Error::other(gone))
     }
 
     /// Opens one of the 256 subfolders. If it is missing, it is created only for a caller that `writes`.
     pub(super) fn subfolder(&self, number: u8, writes: bool) -> io::Result<Option<File>> {
         let mut folder = self.root()?;
         for name in self.prefix.iter().chain([&format!("{number:02x}")]) {
-            folder = match existing(open(&folder, name, OFlags::DIRECTORY))? {
+            folder = match existing(self.open(&folder, name, OFlags::DIRECTORY))? {
                 Some(found) => found,
                 None if writes => self.create_in(&folder, name)?,
                 None => return Ok(None),
@@ -72,10 +82,14 @@ impl Tree {
     fn create_in(&self, parent: &File, name: &str) -> io::Result<File> {
         let temporary = temporary_name();
         mkdirat(parent, &temporary, Mode::RWXU)?;
-        let placed = open(parent, &temporary, OFlags::DIRECTORY).and_then(|new| {
+        // The umask may take even the owner's rights.
+        if accessat(parent, &temporary, Access::READ_OK, AtFlags::empty()) == Err(Errno::ACCESS) {
+            chmodat(parent, &temporary, Mode::RWXU, AtFlags::empty())?;
+        }
+        let placed = self.open(parent, &temporary, OFlags::DIRECTORY).and_then(|new| {
             self.adopt(&new, 0o770)?;
             // A rename would replace an empty folder that another process has just created.
-            open(&new, ".keep", OFlags::CREATE)?;
+            self.open(&new, ".keep", OFlags::CREATE)?;
             let renamed = renameat(parent, &temporary, parent, name);
             if renamed.is_err() {
                 unlinkat(&new, ".keep", AtFlags::empty())?;
@@ -86,27 +100,65 @@ impl Tree {
         let _ = unlinkat(parent, &temporary, AtFlags::REMOVEDIR);
         placed?;
         parent.sync_all()?;
-        open(parent, name, OFlags::DIRECTORY)
+        self.open(parent, name, OFlags::DIRECTORY)
     }
 
-    /// Shares a new file with the root's group, if that may write there. And what the superuser creates must not lock the owner out.
+    /// Shares a new file with the root's group or ACL, if those may write there. And what the superuser creates must not lock the owner out.
+    ///
+    /// This does what the process may do. If that isn't enough for other users, `doctor` says so.
     pub(super) fn adopt(&self, file: &File, shared_mode: u32) -> io::Result<()> {
         let (root, own) = (self.root.metadata()?, file.metadata()?);
-        let is_shared = root.mode() & 0o020 != 0;
-        let owner = Some(root.uid()).filter(|owner| own.uid() == 0 && *owner != 0);
-        if owner.is_some() || is_shared && own.gid() != root.gid() {
-            let explain =
-                |error: io::Error| io::Error::new(error.kind(), "this user isn't in the group of the store's folder");
-            fchown(file, owner, Some(root.gid())).map_err(explain)?;
+        let has_group = || own.gid() == root.gid() || fchown(file, None, Some(root.gid())).is_ok();
+        let is_shared = root.mode() & 0o020 != 0 && (has_group() || has_acl(file));
+        // A subfolder keeps its setgid bit, so that files inherit the group.
+        let mode = own.mode() & 0o7000 | shared_mode & if is_shared { 0o770 } else { 0o700 };
+        if own.mode() & 0o7777 != mode {
+            let _ = file.set_permissions(Permissions::from_mode(mode));
         }
-        if is_shared { file.set_permissions(Permissions::from_mode(shared_mode)) } else { Ok(()) }
+        if own.uid() == 0 && root.uid() != 0 {
+            let _ = fchown(file, Some(root.uid()), Some(root.gid()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn open(&self, folder: &File, name: &str, flags: OFlags) -> io::Result<File> {
+        self.open_with(folder, name, flags, Mode::empty())
+    }
+
+    /// A new file is for this user alone, and also gets the bits of `mode`. A named pipe doesn't block.
+    pub(super) fn open_with(&self, folder: &File, name: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        self.with_spares(|| Ok(openat(folder, name, flags, mode | Mode::RUSR | Mode::WUSR)?.into()))
+    }
+
+    fn with_spares(&self, open: impl Fn() -> io::Result<File>) -> io::Result<File> {
+        loop {
+            match open() {
+                Err(error)
+                    if Errno::from_io_error(&error) == Some(Errno::MFILE) && self.spares.lock().pop().is_some() => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    pub(super) fn keep_spares(&self) {
+        let mut spares = self.spares.lock();
+        while spares.len() < SPARE_DESCRIPTORS
+            && let Ok(spare) = File::open("/")
+        {
+            spares.push(spare);
+        }
     }
 }
 
-/// A new file is for this user alone. A named pipe doesn't block.
-pub(super) fn open(folder: &File, name: &str, flags: OFlags) -> io::Result<File> {
-    Ok(openat(folder, name, flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?
-        .into())
+#[cfg(target_os = "linux")]
+fn has_acl(file: &File) -> bool {
+    rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn has_acl(_: &File) -> bool {
+    false
 }
 
 pub(super) fn temporary_name() -> String {
@@ -120,12 +172,14 @@ pub(super) fn existing<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates a folder with its parents, for this user alone.
-fn create(folder: &Path) -> io::Result<()> {
+/// Creates a folder with this mode, whatever the umask. Everybody may enter the parents that it creates, so the folder can be shared later.
+fn create(folder: &Path, mode: u32) -> io::Result<()> {
     let (false, Some(parent)) = (folder.try_exists()?, folder.parent()) else { return Ok(()) };
-    create(parent)?;
-    match DirBuilder::new().mode(0o700).create(folder) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => File::open(parent)?.sync_all(),
+    create(parent, 0o755)?;
+    match DirBuilder::new().mode(mode).create(folder) {
+        Ok(()) => drop(fs::set_permissions(folder, Permissions::from_mode(mode))),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
     }
+    File::open(parent)?.sync_all()
 }

@@ -2,6 +2,9 @@
 
 use std::collections::HashMap;
 
+use futures_util::future::try_join;
+
+use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::store::{Finding, Severity};
 use crate::stores::net::tls::Trust;
@@ -11,18 +14,22 @@ pub(super) const ENGINE: &str =
     "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'distlock_records'";
 
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'log_bin', \
-    'sync_binlog', 'binlog_format', 'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode', \
-    'rpl_semi_sync_master_enabled', 'rpl_semi_sync_source_enabled')";
+    'sync_binlog', 'binlog_format', 'max_allowed_packet', 'wsrep_on', 'group_replication_single_primary_mode')";
+
+/// A server falls back to asynchronous replication by itself, so its settings prove nothing.
+const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
 
 type Variables = HashMap<String, String>;
 
 pub(super) async fn diagnose<F: Future<Output = Reply<Vec<Vec<Vec<u8>>>>>>(
-    address: &Address,
+    servers: &Servers,
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {
     let text = |cell: Option<&Vec<u8>>| cell.map(|cell| String::from_utf8_lossy(cell).into_owned()).unwrap_or_default();
-    let variables: Variables = match query(VARIABLES).await {
-        Ok(rows) => rows.iter().map(|row| (text(row.first()), text(row.last()))).collect(),
+    let variables: Variables = match try_join(query(VARIABLES), query(SEMI_SYNC)).await {
+        Ok((settings, state)) => {
+            settings.iter().chain(&state).map(|row| (text(row.first()), text(row.last()))).collect()
+        }
         Err(error) => return vec![Finding::error("connection", error.to_string(), "check the server and the URL")],
     };
     let table = match query(ENGINE).await.map(|rows| text(rows.iter().flatten().next())).as_deref() {
@@ -35,14 +42,15 @@ pub(super) async fn diagnose<F: Future<Output = Reply<Vec<Vec<Vec<u8>>>>>>(
     };
     let list = if is_mariadb(&variables) { "SHOW REPLICA HOSTS" } else { "SHOW REPLICAS" };
     let replicas = replicas(&variables, query(list).await.ok().map(|rows| rows.len()));
-    let Address { target, socket, is_tls_optional, .. } = address;
+    let Address { target, socket, is_tls_optional, .. } = &servers.dialer.address;
     let is_verified = target.tls.as_ref().is_some_and(|tls| tls.trust != Trust::Anybody && !is_tls_optional);
     let hosts = target.hosts.iter().map(|host| socket.as_ref().map_or(host.name.as_str(), |_| "localhost"));
     let mut tls = Finding::of_transport(is_verified, hosts, "write `ssl-mode=VERIFY_IDENTITY` in the URL");
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
-    settings(&variables).into_iter().chain([table, replicas, tls]).collect()
+    let rivals: Vec<_> = servers.rivals.lock().values().map(|rival| Finding::error("hosts", rival, FIX)).collect();
+    settings(&variables).into_iter().chain([table, replicas, tls]).chain(rivals).collect()
 }
 
 fn is_mariadb(variables: &Variables) -> bool {
@@ -73,6 +81,9 @@ fn settings(variables: &Variables) -> Vec<Finding> {
 /// `count` is unknown to a user without the right to list replicas.
 fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
+    let is_semi_sync = |role: &&str| {
+        is(&format!("Rpl_semi_sync_{role}_status"), "ON") && !is(&format!("Rpl_semi_sync_{role}_clients"), "0")
+    };
     let fix = "turn on semi-synchronous replication, or use fencing tokens";
     match count {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => Finding::warning(
@@ -80,7 +91,7 @@ fn replicas(variables: &Variables, count: Option<usize>) -> Finding {
             "Galera or a group with several primaries, where two writing nodes can give a lock two holders",
             "send all processes to one node, and use fencing tokens",
         ),
-        _ if is("rpl_semi_sync_master_enabled", "ON") || is("rpl_semi_sync_source_enabled", "ON") => {
+        _ if ["master", "source"].iter().any(is_semi_sync) => {
             Finding::ok("replicas", "semi-synchronous, until a replica is later than the timeout of the server")
         }
         _ if is("log_bin", "OFF") => Finding::ok("replicas", "none, so no failover loses a lock"),
@@ -104,7 +115,9 @@ mod tests {
             ("wsrep_on", "ON", Some(0), Severity::Warning),
             ("log_bin", "ON", Some(1), Severity::Warning),
             ("log_bin", "OFF", None, Severity::Ok),
-            ("rpl_semi_sync_source_enabled", "ON", Some(1), Severity::Ok),
+            ("Rpl_semi_sync_source_status", "ON", Some(1), Severity::Ok),
+            ("Rpl_semi_sync_source_status", "OFF", Some(1), Severity::Warning),
+            ("rpl_semi_sync_source_enabled", "ON", Some(1), Severity::Warning),
         ] {
             assert_eq!(replicas(&[(name.to_owned(), value.to_owned())].into(), count).severity, expected, "{name}");
         }

@@ -15,12 +15,30 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
         Error::Driver(DriverError::NoClientSslFlagFromServer) => {
             StoreError::permanent(format!("{server} has no TLS, and the URL or a certificate asks for it"))
         }
-        Error::Io(_) | Error::Driver(DriverError::UnknownAuthPlugin { .. } | DriverError::CleartextPluginDisabled) => {
+        Error::Io(_) | Error::Driver(DriverError::CleartextPluginDisabled) => {
             StoreError::permanent(format!("{text}{}", hint(&text)))
         }
         _ => StoreError::unanswered(text),
     }
     .with_source(error)
+}
+
+/// The driver fails in several ways if an account has a plugin that it lacks.
+pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
+    match error {
+        Error::Driver(DriverError::UnknownAuthPlugin { .. } | DriverError::UnexpectedPacket { .. }) => {
+            StoreError::permanent(format!(
+                "{server} asks for a login that distlock lacks; check the user's name and its authentication plugin"
+            ))
+            .with_source(error)
+        }
+        error => explain(error, server),
+    }
+}
+
+/// Whether a server that is up has refused a connection.
+pub(super) fn is_refusal(error: &StoreError) -> bool {
+    !error.is_transient() || error.is(Cause::ConnectionLimit)
 }
 
 pub(super) fn read_only(server: &str) -> StoreError {
@@ -36,7 +54,8 @@ fn answered(ServerError { code, message, state }: &ServerError, server: &str) ->
         1054 => StoreError::permanent(format!("{text}; somebody has changed the columns of `distlock_records`")),
         1142 | 1143 => StoreError::permanent(format!(
             "{text}; our user needs SELECT, INSERT, UPDATE and DELETE on `distlock_records`, and CREATE for `migrate`"
-        )),
+        ))
+        .because(["UPDATE", "DELETE"].iter().any(|right| message.contains(right)).then_some(Cause::IncompleteRights)),
         1205 => StoreError::transient(format!(
             "{text}; another session, such as a backup, has locked the table of distlock"
         )),
@@ -44,10 +63,11 @@ fn answered(ServerError { code, message, state }: &ServerError, server: &str) ->
         1213 => StoreError::transient(text).because(Cause::LockTimeout),
         1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
         1153 => StoreError::permanent(format!("{text}; set it to 4 MiB or more")),
-        // Too many connections, a Galera node that isn't ready, and a full disk.
-        1040 | 1203 | 1226 | 1047 | 1114 => StoreError::transient(text),
+        1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
+        // A Galera node that isn't ready, and a full disk.
+        1047 | 1114 => StoreError::transient(text),
         // A host, an account or a password that is refused, a server that needs TLS, and `binlog_format = STATEMENT`.
-        1129 | 1130 | 1820 | 1862 | 3118 | 4151 | 3159 | 1665 => StoreError::permanent(text),
+        1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
         // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
         _ if ["22", "23", "28", "42", "45"].iter().any(|class| state.starts_with(class)) => StoreError::permanent(text),
         // The server ends our connection, or the commit has failed halfway.

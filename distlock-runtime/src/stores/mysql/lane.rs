@@ -2,16 +2,16 @@
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
-use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Row, Value};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
+use super::connection::Outcome;
 use super::errors::explain;
 use super::pool::Pool;
+use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
@@ -21,14 +21,6 @@ const STALL: Duration = Duration::from_millis(100);
 
 /// The most batches of one lane that are under way.
 const MOST_STALLED: u32 = 4;
-
-/// The outcome of one statement.
-#[derive(Default)]
-pub(super) struct Outcome {
-    /// The cells are in the text protocol, and NULL is empty.
-    pub(super) rows: Vec<Vec<Vec<u8>>>,
-    pub(super) affected: u64,
-}
 
 pub(super) struct Request {
     /// As a literal. A batch is sorted by it, so two batches can't deadlock.
@@ -43,14 +35,15 @@ pub(super) struct Answer {
     /// How many requests of the batch came after this one.
     pub(super) before_last: usize,
     pub(super) is_alone: bool,
+    pub(super) sent: Time,
 }
 
 pub(super) struct Kind {
     pub(super) most_requests: usize,
     /// Whether a batch may be sent twice.
     pub(super) is_repeatable: bool,
-    /// Makes the SQL of a batch, with the prefix as a literal.
-    pub(super) compose: fn(&str, &[Request]) -> String,
+    /// Makes the SQL of a batch, with the prefix as a literal. The flag tells whether the lane has further requests, in this batch or another.
+    pub(super) compose: fn(&str, &[Request], bool) -> String,
 }
 
 pub(super) struct Lane {
@@ -101,12 +94,13 @@ impl Shared {
                 return;
             }
             batch.sort_by(|one, other| one.name.cmp(&other.name));
+            let is_crowded = batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
             let task = tokio::spawn(async move {
-                let outcomes = shared.send(&mut batch).await;
+                let outcomes = shared.send(&mut batch, is_crowded).await;
                 let is_alone = batch.len() == 1;
                 for (before_last, request) in batch.into_iter().rev().enumerate() {
-                    let _ =
-                        request.reply.send(outcomes.clone().map(|outcomes| Answer { outcomes, before_last, is_alone }));
+                    let answer = |(outcomes, sent)| Answer { outcomes, before_last, is_alone, sent };
+                    let _ = request.reply.send(outcomes.clone().map(answer));
                 }
                 drop(slot);
             });
@@ -116,7 +110,7 @@ impl Shared {
         }
     }
 
-    async fn send(&self, batch: &mut Vec<Request>) -> Reply<Arc<[Outcome]>> {
+    async fn send(&self, batch: &mut Vec<Request>, is_crowded: bool) -> Reply<(Arc<[Outcome]>, Time)> {
         let is_wanted = |batch: &mut Vec<Request>| {
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() { Err(StoreError::transient("the callers are gone")) } else { Ok(()) }
@@ -129,20 +123,22 @@ impl Shared {
                 self.pool.give_back(connection);
                 return Err(gone);
             }
-            let (sql, sent) = ((self.kind.compose)(&self.prefix, batch), Instant::now());
+            let (sql, sent) = ((self.kind.compose)(&self.prefix, batch, is_crowded), Time::now());
             let all_gone = async {
                 for request in &mut *batch {
                     request.reply.closed().await;
                 }
             };
-            let given_up = join(all_gone, sleep(self.pool.address.target.connect_timeout));
-            let answer = match select(pin!(query(&mut connection.client, sql)), pin!(given_up)).await {
-                Either::Left((answer, _)) => answer.map_err(|error| explain(error, &connection.server)),
-                Either::Right(_) => Err(StoreError::unanswered(format!("{} did not answer", connection.server))),
+            let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
+            let server = connection.server.clone();
+            let answer = match select(pin!(connection.query(sql)), pin!(given_up)).await {
+                Either::Left((Ok(outcomes), _)) => Ok((outcomes, sent)),
+                Either::Left((Err(error), _)) => Err(explain(error, &server)),
+                Either::Right(_) => Err(StoreError::unanswered(format!("{server} did not answer"))),
             };
             // After an error, the end of the connection rolls the batch back.
             let Err(error) = &answer else {
-                *self.round_trip.lock() = sent.elapsed();
+                *self.round_trip.lock() = sent.age();
                 self.pool.give_back(connection);
                 return answer;
             };
@@ -154,18 +150,4 @@ impl Shared {
             }
         }
     }
-}
-
-async fn query(client: &mut Conn, sql: String) -> mysql_async::Result<Arc<[Outcome]>> {
-    let text = |cell| if let Value::Bytes(bytes) = cell { bytes } else { Vec::new() };
-    let (mut answers, mut outcomes) = (client.query_iter(sql).await?, Vec::new());
-    // `is_empty` would skip a last outcome without rows.
-    while answers.columns().is_some() {
-        let affected = answers.affected_rows();
-        let rows = answers.map(|row: Row| row.unwrap().into_iter().map(text).collect()).await?;
-        outcomes.push(Outcome { rows, affected });
-    }
-    // This returns the error of any statement but the first.
-    answers.drop_result().await?;
-    Ok(outcomes.into())
 }

@@ -14,9 +14,13 @@ use crate::stores::net::url::{Host, Url, decoded};
 const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca verifyidentity verifyservercertificate sslca sslcert sslkey";
 
 /// These tune the application's own connections.
-const IGNORED: &str = "charset collation characterencoding useunicode timezone servertimezone connectiontimezone parsetime loc \
-    statementcachecapacity stmtcachesize poolmin poolmax connectionlimit pooltimeout connttl absconnttl inactiveconnectionttl \
-    prefersocket tcpnodelay tcpkeepalive compression clientfoundrows maxallowedpacket waittimeout autoreconnect allowpublickeyretrieval";
+const IGNORED: &str = "charset collation encoding timezone loc localinfile statementcachecapacity stmtcachesize poolmin poolmax \
+    connectionlimit pooltimeout connecttimeout connttl absconnttl absconnttljitter inactiveconnectionttl ttlcheckinterval prefersocket \
+    tcpnodelay tcpkeepalive compression clientfoundrows maxallowedpacket waittimeout resetconnection secureauth enablecleartextplugin \
+    reconnect characterencoding useunicode servertimezone connectiontimezone parsetime autoreconnect allowpublickeyretrieval";
+
+/// Connector/J has about 200 further parameters, all in camel case. They are ignored, unless one of these is in their name.
+const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname";
 
 pub(super) struct Address {
     pub(super) target: Target,
@@ -28,7 +32,11 @@ pub(super) struct Address {
 
 pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let plain = |name: &str| name.to_ascii_lowercase().replace(['-', '_'], "");
-    let is_known = |name: &&str| USED.split(' ').chain(IGNORED.split(' ')).any(|known| known == plain(name));
+    let is_known = |name: &&str| {
+        let is_camel_case = name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
+        USED.split(' ').chain(IGNORED.split(' ')).any(|known| known == plain(name))
+            || is_camel_case && !NEVER_IGNORED.split(' ').any(|part| plain(name).contains(part))
+    };
     let known: Vec<_> =
         Url::split(config.url()).parameters().map(|parameter| parameter.name).filter(is_known).collect();
     let mut url = Parsed::new(config.url(), &known)?;
@@ -39,11 +47,17 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let socket = parameters.get("socket").or(parameters.get("unixsocket")).cloned();
     let (hosts, database) = url.location.split_once('/').unwrap_or((&url.location, ""));
     let hosts = Host::list(if hosts.is_empty() && socket.is_some() { "localhost" } else { hosts }, 3306)?;
+    if database.contains('&') && database.contains('=') {
+        return Err(invalid("url", "its first parameter follows an `&`; write `?` after the database"));
+    }
     let database = decoded(database.trim_end_matches('/'))?;
     if database.is_empty() {
         return Err(invalid("url", "it names no database; write `mysql://user:password@host/database`"));
     }
     let (tls, is_tls_optional) = tls(&parameters, config)?;
+    if socket.is_some() && !is_tls_optional {
+        return Err(invalid("url", "a Unix socket has no TLS; remove the socket, or the settings for TLS"));
+    }
     Ok(Address { target: Target::with_tls("MySQL", hosts, tls, &url, config), socket, database, is_tls_optional })
 }
 
@@ -66,26 +80,39 @@ fn tls(parameters: &HashMap<String, String>, config: &StoreConfig) -> Result<(Op
         Some("false" | "0") => Ok(Some(false)),
         Some(_) => Err(invalid("url", "its parameters for TLS other than `ssl-mode` must be `true` or `false`")),
     };
-    let default = match (flag("requiressl")?, flag("ssl")?.or(flag("usessl")?)) {
-        (Some(true), _) if flag("verifyca")?.or(flag("verifyservercertificate")?) == Some(false) => "required",
+    let (uses, requires) = (flag("ssl")?.or(flag("usessl")?), flag("requiressl")? == Some(true));
+    let (verifies, checks_name) = (flag("verifyca")?.or(flag("verifyservercertificate")?), flag("verifyidentity")?);
+    let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => "verify_identity",
-        (_, Some(true)) if flag("verifyservercertificate")? == Some(true) => "verify_identity",
-        (_, Some(true)) => "required",
+        // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
+        (None, None) if requires => "verify_identity",
+        _ if requires || uses == Some(true) => "required",
         (_, Some(false)) => "disabled",
         _ => "preferred",
     };
     let mode = parameters.get("sslmode").map_or(default, String::as_str).to_ascii_lowercase().replace('-', "_");
     let trust = match mode.as_str() {
-        "disabled" | "disable" => return certificates.none_for("the URL turns TLS off").map(|()| (None, true)),
-        "preferred" | "required" if certificates.roots.is_none() => Trust::Anybody,
+        "disabled" | "disable" => None,
+        "preferred" | "required" if certificates.roots.is_none() => Some(Trust::Anybody),
         // The driver can't check an authority without the name.
-        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => Trust::AuthorityAndName,
+        "preferred" | "required" | "verify_ca" | "verify_identity" | "verify_full" => Some(Trust::AuthorityAndName),
         _ => {
             let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";
             return Err(invalid("url", format!("its `ssl-mode` must be {modes}")));
         }
     };
-    Ok((Some(Tls::new(trust, &certificates, &[])?), mode == "preferred" && certificates.option().is_none()))
+    let is_verified = trust == Some(Trust::AuthorityAndName);
+    let is_off = trust.is_none();
+    if is_off && requires || uses == Some(is_off) || [verifies, checks_name].contains(&Some(!is_verified)) {
+        let text = "its parameters for TLS contradict each other; write only `ssl-mode`";
+        return Err(invalid("url", text));
+    }
+    if checks_name == Some(false) && verifies.is_none() {
+        return Err(invalid("url", "the authority can't be checked without the name; remove `verify_identity`"));
+    }
+    let Some(trust) = trust else { return certificates.none_for("the URL turns TLS off").map(|()| (None, true)) };
+    let is_optional = mode == "preferred" && !requires && certificates.option().is_none();
+    Ok((Some(Tls::new(trust, &certificates, &[])?), is_optional))
 }
 
 #[cfg(test)]
@@ -112,6 +139,22 @@ mod tests {
             ("mysql://a/shop?require_ssl=true", "Some(AuthorityAndName) false"),
             ("mysql://a/shop?useSSL=false&serverTimezone=UTC", "None true"),
             ("mysql://u@/shop?socket=/run/mysqld.sock", "localhost:3306 shop"),
+            (
+                "mysql://a/shop?rewriteBatchedStatements=true&connectTimeout=9&reset_connection=false&local_infile=0",
+                "shop",
+            ),
+            ("mysql://a/shop?verifyServerCertificate=true", "Some(AuthorityAndName) false"),
+            ("mysql://a/shop?useSSL=true&requireSSL=true", "Some(Anybody) false"),
+            ("mysql://a/shop?require_ssl=true&verify_ca=false&verify_identity=false", "Some(Anybody) false"),
+            ("mysql://a/shop?useSSL=false&verifyServerCertificate=false", "None true"),
+            ("mysql://a/shop?ssl-mode=PREFERRED&require_ssl=true", "Some(Anybody) false"),
+            ("mysql://a/shop?require_ssl=true&verify_identity=false", "without the name"),
+            ("mysql://a/shop?ssl-mode=REQUIRED&verifyServerCertificate=true", "contradict"),
+            ("mysql://a/shop?ssl-mode=VERIFY_CA&verify_identity=false", "contradict"),
+            ("mysql://a/shop?useSSL=false&requireSSL=true", "contradict"),
+            ("mysql://a/shop?socket=/s&ssl-mode=REQUIRED", "has no TLS"),
+            ("mysql://a/shop?trustCertificateKeyStoreUrl=a", "is not supported"),
+            ("mysql://a/shop&password=a", "write `?`"),
             ("mysql://a", "names no database"),
             ("mysql://a/shop?sslmod=required", "`sslmod` is not supported"),
             ("mysql://a/shop?ssl-mode=yes", "`VERIFY_CA`"),

@@ -19,6 +19,19 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Where a page of keys begins.
     type Cursor: Send + 'static;
 
+    /// Whether the methods may block the store's thread. Another thread then counts the timeouts. Only for the built-in backends.
+    #[doc(hidden)]
+    const MAY_BLOCK: bool = false;
+
+    /// Returns what `get` probably would, without a request. Only for the built-in backends.
+    ///
+    /// A step uses a guess only for a write, whose compare-and-swap proves it. That write must also fail if the guessed time is still to
+    /// come, or long past.
+    #[doc(hidden)]
+    fn guess(&self, _key: &str) -> Option<Found<Self::Version>> {
+        None
+    }
+
     /// Reads the latest record of a key, and the clock. A key has up to 1,024 bytes, and is compared byte by byte.
     fn get(&self, key: &str) -> impl Future<Output = Result<Found<Self::Version>, StoreError>> + Send;
 
@@ -44,6 +57,11 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Checks that the backend can be reached. It must succeed before [`migrate`](Self::migrate) has run. By default, this does nothing.
     fn connect(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         ready(Ok(()))
+    }
+
+    /// Closes the connections in an orderly way, as [`Store::disconnect`](crate::store::Store::disconnect) does. By default, this does nothing.
+    fn disconnect(&self) -> impl Future<Output = ()> + Send {
+        ready(())
     }
 
     /// Checks that the backend takes writes, to find the end of an outage. By default, this reads a key.
@@ -89,6 +107,12 @@ pub struct Change {
     pub expires: u64,
     /// Whether a result or a fencing token has changed. Such a change has to survive a power failure.
     pub is_durable: bool,
+    /// Whether the record has only holders and waiters, and has replaced nothing else. A power failure may then take all of it.
+    #[cfg_attr(not(all(unix, feature = "file")), allow(dead_code))]
+    pub(crate) is_expendable: bool,
+    /// The time of a guess, if the change rests on one.
+    #[cfg_attr(not(feature = "mysql"), allow(dead_code))]
+    pub(crate) guessed_now: Option<u64>,
 }
 
 /// Which keys [`Backend::keys`] returns.

@@ -10,11 +10,20 @@ use crate::store::{
 };
 use crate::stores::wait::pace::waiter_timeout;
 
-/// A caller that tries again after a pause keeps its position in the queue for at most this time.
+/// The longest pause of a retrying caller that a reservation covers.
 const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 /// A caller that tries again may be later than it said by this much.
 const DELAY: Duration = Duration::from_millis(250);
+
+/// The token of the entry that follows a reservation. While it lasts, nobody reserves the key, so the callers that were kept out get in.
+const COOLDOWN: &str = "cooldown";
+
+/// The token of the entry that has the time of the last write.
+const WRITTEN: &str = "written";
+
+/// A smaller difference may come from an estimate of the clock.
+const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 
 /// The store's clocks.
 #[derive(Clone, Copy)]
@@ -53,7 +62,7 @@ pub(crate) enum Role {
     /// It holds the lock, and can't renew it.
     Revoked,
     Waits,
-    /// It pauses between two attempts.
+    /// A reservation for callers of this mode. Nobody owns or renews it.
     Reserves,
 }
 
@@ -66,32 +75,24 @@ pub(crate) struct Saved {
 /// Acquires all locks or none. Each lock has the record at its own index.
 pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let pairs = || records.iter().zip(locks);
-    let done = pairs().find_map(|(record, lock)| record.done(lock));
-    let refused = || {
-        pairs().enumerate().find_map(|(index, (record, lock))| Some(Refusal { index, ..record.refusal(lock, now)? }))
-    };
-    let Some(answer) = done.or_else(|| refused().map(Acquired::Refused)) else { return grant(records, locks, now) };
-    let is_shared = |Refusal { index, .. }: &Refusal| {
-        pairs().nth(*index).is_some_and(|(record, lock)| record.is_shared_by_others(lock))
-    };
-    // Those who share a lock may come and go without end, so the caller might never find it free.
-    let reserves = matches!(&answer, Acquired::Refused(refusal) if is_shared(refusal));
-    for (record, lock) in records.iter_mut().zip(locks) {
-        match lock.next_try.filter(|_| reserves) {
-            Some(pause) => keep(&mut record.queue, Role::Reserves, lock, pause.min(LONGEST_RESERVATION) + DELAY, now),
-            None if reserves => record.queue.retain(|waiting| waiting.token != lock.token),
-            None => {}
-        }
+    if let Some(done) = pairs().find_map(|(record, lock)| record.done(lock)) {
+        return done;
     }
-    answer
+    let refusal =
+        pairs().enumerate().find_map(|(index, (record, lock))| Some(Refusal { index, ..record.refusal(lock, now)? }));
+    let Some(refusal) = refusal else { return grant(records, locks, now) };
+    for (record, lock) in records.iter_mut().zip(locks) {
+        record.reserve(lock, now);
+    }
+    Acquired::Refused(refusal)
 }
 
 fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let mut grant = Grant::default();
     for (record, lock) in records.iter_mut().zip(locks) {
-        record.queue.retain(|waiting| waiting.token != lock.token);
+        record.queue.retain(|entry| entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode)));
         keep(&mut record.holders, Role::Holds, lock, lock.ttl, now);
-        grant.contended |= !record.queue.is_empty();
+        grant.contended |= record.waiters().next().is_some();
     }
     if locks.iter().any(|lock| lock.fenced) {
         grant.fencing_token = issue_token(records, now);
@@ -108,12 +109,46 @@ fn issue_token(records: &mut [Record], now: Now) -> Option<FencingToken> {
     FencingToken::new(token)
 }
 
+impl Caller {
+    fn reserves(&self) -> bool {
+        self.role == Role::Reserves && self.token != COOLDOWN
+    }
+}
+
 impl Record {
     /// Removes what has expired. Each step begins with this.
     pub(crate) fn prune(&mut self, now: Now) {
         self.holders.retain(|holder| holder.until > now.time);
         self.queue.retain(|waiting| waiting.until > now.time);
         self.result.take_if(|saved| saved.until <= now.time);
+    }
+
+    /// Notes when the record is written, as a reservation that has expired already. Every version of distlock skips that.
+    pub(crate) fn note_write(&mut self, now: Now) {
+        if !self.holders.is_empty() || !self.queue.is_empty() {
+            let lock = Lock { owner: "-", ..Lock::new("", WRITTEN, Duration::ZERO) };
+            keep(&mut self.queue, Role::Reserves, &lock, Duration::ZERO, Now { time: Time::default(), ..now });
+        }
+    }
+
+    /// If the clock was set back since the record was written, this sets the times of its callers back as well, and returns `true`. Each
+    /// caller keeps what it had left at that write. Results keep their end, since the clock may be corrected again.
+    ///
+    /// Earlier versions don't note the write. With `trusts_since`, the time at which a caller came stands in for it.
+    pub(crate) fn follow_clock(&mut self, trusts_since: bool, now: Now) -> bool {
+        let written = self.queue.iter().find(|entry| entry.token == WRITTEN).map(|entry| entry.since);
+        let mut has_changed = false;
+        for caller in self.holders.iter_mut().chain(&mut self.queue) {
+            let written = written.or(trusts_since.then_some(caller.since)).unwrap_or_default();
+            let step = written.saturating_sub(now.unix_micros / 1_000);
+            let until = caller.until.saturating_sub(Duration::from_millis(step));
+            if step > MIN_CLOCK_STEP_MILLIS && until > now.time {
+                caller.until = until;
+                caller.since = caller.since.saturating_sub(step);
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// When nothing is left but the last fencing token.
@@ -188,10 +223,9 @@ impl Record {
             is_revoked: caller.role == Role::Revoked,
             ..Holder::new(&caller.owner, caller.mode)
         };
-        let waiters = self.queue.iter().filter(|caller| caller.role == Role::Waits);
         LockStatus {
             holders: self.holders.iter().map(holder).collect(),
-            waiters: waiters.map(|caller| Waiter::new(&caller.owner, caller.mode)).collect(),
+            waiters: self.waiters().map(|caller| Waiter::new(&caller.owner, caller.mode)).collect(),
             result: self
                 .result
                 .as_ref()
@@ -203,8 +237,33 @@ impl Record {
     /// The tokens of the waiters that should ask now: all after a new result, and else the first if there is room for it. So readers wake
     /// each other.
     pub(crate) fn due_waiters(&self, has_new_result: bool) -> impl Iterator<Item = &str> {
-        let first = usize::from(self.queue.first().is_some_and(|first| self.has_room_for(first.mode)));
-        self.queue.iter().take(if has_new_result { usize::MAX } else { first }).map(|waiting| waiting.token.as_str())
+        let first = self.next_waiter().filter(|first| self.has_room_for(first.mode));
+        self.waiters().filter(move |waiter| has_new_result || Some(*waiter) == first).map(|waiter| &*waiter.token)
+    }
+
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = &Caller> {
+        self.queue.iter().filter(|caller| caller.role == Role::Waits)
+    }
+
+    /// Returns the first waiter that no reservation keeps out.
+    fn next_waiter(&self) -> Option<&Caller> {
+        self.waiters().find(|waiter| self.reservation_against(waiter.mode).is_none())
+    }
+
+    /// A reservation keeps out only the callers that would share the lock in another mode.
+    fn reservation_against(&self, mode: LockMode) -> Option<&Caller> {
+        self.queue.iter().find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
+    }
+
+    /// Reserves the key until the caller's next try if others share it. They may come and go without end, so it might never be free.
+    fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
+        let pause = lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION);
+        let is_shared = self.holders.iter().any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
+        if is_shared && !pause.is_zero() && self.queue.iter().all(|entry| entry.role == Role::Waits) {
+            for (token, time) in [("reservation", pause + DELAY), (COOLDOWN, 2 * pause + DELAY)] {
+                keep(&mut self.queue, Role::Reserves, &Lock { token, owner: "another caller", ..*lock }, time, now);
+            }
+        }
     }
 
     fn holder(&self, lock: &Lock<'_>) -> Option<&Caller> {
@@ -231,22 +290,19 @@ impl Record {
         self.result.as_ref().is_some_and(|saved| *saved.text == *result)
     }
 
-    fn is_shared_by_others(&self, lock: &Lock<'_>) -> bool {
-        self.holders.iter().any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode))
-    }
-
     fn has_room_for(&self, mode: LockMode) -> bool {
         let mut modes = self.holders.iter().map(|holder| holder.mode).chain([mode]);
         modes.all(|other| other.is_like(mode) && self.holders.len() < other.most_holders())
     }
 
-    /// Who keeps a caller from the lock: its holders, or the first in the queue.
+    /// Who keeps a caller from the lock: its holders, a reservation, or the first in the queue.
     fn refusal(&self, lock: &Lock<'_>, now: Now) -> Option<Refusal> {
         if self.holder(lock).is_some() {
             return None;
         }
         if self.has_room_for(lock.mode) {
-            let first = self.queue.first().filter(|first| first.token != lock.token)?;
+            let first = self.reservation_against(lock.mode).or(self.next_waiter());
+            let first = first.filter(|first| first.token != lock.token)?;
             return Some(Refusal::by(
                 format!("{}, which waits for it", first.owner),
                 first.until.saturating_since(now.time),

@@ -2,12 +2,14 @@
 //!
 //! Steps run on the store's own thread, so a caller that isn't polled keeps nobody waiting. Those of one key take turns, so a release follows
 //! the acquisition that it undoes.
+//!
+//! If the backend can guess the record, the step first tries to write without a read. So a free key takes one round trip.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
 use super::backend::{Backend, Change, Found, Reply, damaged};
@@ -29,6 +31,12 @@ const LONGEST_PAUSE: u64 = 20;
 
 /// The token of a step that deletes an expired record. Other steps that change nothing write nothing.
 pub(super) const SWEEPER: &str = "sweeper";
+
+/// The token of a step that revokes a lock.
+pub(super) const REVOKER: &str = "revoker";
+
+/// With more keys than this, a step writes several of them at once.
+const MAX_SERIAL_WRITES: usize = 16;
 
 pub(super) struct Steps<B> {
     pub(super) backend: B,
@@ -67,12 +75,31 @@ impl<B: Backend> Steps<B> {
         }
         let mut has_written = false;
         let mut longest_pause = 0;
+        let mut lost_answer = None;
+        if let [lock] = locks
+            && let Some(found) =
+                self.backend.guess(lock.key).filter(|found| corrected(lock, found).is_none() && !is_gone())
+        {
+            let has_record = found.record.is_some();
+            match self.attempt(locks, vec![found], true, &rule, &mut has_written).await {
+                Ok(Attempt::Done(answer)) if has_written => return Ok(answer),
+                // Usually, the server had closed an idle connection.
+                Err(error) if error.is_unanswered() && has_record => lost_answer = Some(error),
+                Err(error) => has_written = error.is_unanswered(),
+                Ok(_) => {}
+            }
+        }
         let error = loop {
             if is_gone() && !has_written {
                 break StoreError::transient("the caller is gone");
             }
-            let conflict = match self.attempt(locks, &rule, &mut has_written).await {
-                Ok(Attempt::Done(answer)) => return Ok(answer),
+            let attempt = async {
+                let found = try_join_all(locks.iter().map(|lock| self.get(lock))).await?;
+                self.attempt(locks, found, false, &rule, &mut has_written).await
+            };
+            let conflict = match attempt.await {
+                // If nothing is left to write, the lost request may have done it. A release would then report a lock that wasn't held.
+                Ok(Attempt::Done(answer)) => return lost_answer.filter(|_| !has_written).map_or(Ok(answer), Err),
                 Ok(Attempt::Conflict(key)) => key,
                 Err(error) => break error,
             };
@@ -86,36 +113,67 @@ impl<B: Backend> Steps<B> {
             }
             longest_pause = (longest_pause + 1).min(LONGEST_PAUSE);
         };
-        Err(if has_written { error.after_unanswered() } else { error })
+        Err(if has_written || lost_answer.is_some() { error.after_unanswered() } else { error })
     }
 
     /// Records are written in the order of their keys, so of two callers that want the same ones, the second writes none.
     async fn attempt<'a, T>(
         &self,
         locks: &[Lock<'a>],
+        found: Vec<Found<B::Version>>,
+        is_guess: bool,
         rule: impl Fn(&mut [Record], Now) -> T,
         has_written: &mut bool,
     ) -> Reply<Attempt<'a, T>> {
-        let found = try_join_all(locks.iter().map(|lock| self.backend.get(lock.key))).await?;
-        let unix_micros = found.iter().map(|found| found.now).min().unwrap_or_default();
-        let now = Now { time: format::time(unix_micros), unix_micros };
+        let now = clocks(found.iter().map(|found| found.now).min().unwrap_or_default());
         let read = |(index, (lock, found))| self.read(lock, found, now).map_err(|error| error.at(index));
         let before = locks.iter().zip(&found).enumerate().map(read).collect::<Reply<Vec<_>>>()?;
         let mut after = before.clone();
         let answer = rule(&mut after, now);
         let mut keys: Vec<_> = locks.iter().zip(found).zip(before.iter().zip(&after)).collect();
         keys.sort_unstable_by_key(|((lock, _), _)| lock.key);
+        let mut writes = Vec::new();
         for ((lock, Found { record, .. }), (before, after)) in keys {
             let is_swept = lock.token == SWEEPER && record.is_some() && expires(after) <= now.unix_micros;
             if before != after || is_swept {
-                if !self.write(lock, record.map(|(_, version)| version), change(lock, before, after, now)).await? {
-                    return Ok(Attempt::Conflict(lock.key));
-                }
-                *has_written = true;
+                let guessed_now = is_guess.then_some(now.unix_micros);
+                let change = Change { guessed_now, ..change(lock, before, after, now) };
+                writes.push(async move { (lock.key, self.write(lock, record.map(|(_, old)| old), change).await) });
             }
+        }
+        let at_once = writes.len().div_ceil(MAX_SERIAL_WRITES);
+        while !writes.is_empty() {
+            let outcomes = join_all(writes.drain(..at_once.min(writes.len()))).await;
+            *has_written |= outcomes.iter().any(|(_, written)| matches!(written, Ok(true)));
+            for (key, written) in outcomes {
+                if !written? {
+                    return Ok(Attempt::Conflict(key));
+                }
+            }
+        }
+        for (before, after) in before.iter().zip(&after) {
             after.due_waiters(after.result != before.result).for_each(|token| self.waiters.wakeups.wake(token));
         }
         Ok(Attempt::Done(answer))
+    }
+
+    /// Reads a record. If the clock was set back since it was written, this corrects it first.
+    async fn get(&self, lock: &Lock<'_>) -> Reply<Found<B::Version>> {
+        let first = self.backend.get(lock.key).await?;
+        if corrected(lock, &first).is_none() {
+            return Ok(first);
+        }
+        // The first reading of the clock may be older than the record. The second one isn't, if the record is still the same.
+        let second = self.backend.get(lock.key).await?;
+        let now = clocks(second.now);
+        if let (Some(mut record), Some((text, old))) = (corrected(lock, &second), second.record)
+            && first.record.is_some_and(|(first, _)| first == text)
+        {
+            record.prune(now);
+            // A user who may only read gets the record as it is.
+            let _ = self.backend.put_if(lock.key, Some(old), change(lock, &record, &record, now)).await;
+        }
+        self.backend.get(lock.key).await
     }
 
     fn read(&self, lock: &Lock<'_>, found: &Found<B::Version>, now: Now) -> Reply<Record> {
@@ -129,7 +187,9 @@ impl<B: Backend> Steps<B> {
         // At the timeout, this future is dropped.
         let mut doubt = Doubt(Some(&self.doubts), lock.token);
         let written = self.backend.put_if(lock.key, old, change).await;
-        doubt.0.take_if(|_| !written.as_ref().is_err_and(StoreError::is_unanswered));
+        if !written.as_ref().is_err_and(StoreError::is_unanswered) {
+            doubt.0 = None;
+        }
         written
     }
 }
@@ -140,16 +200,31 @@ enum Attempt<'a, T> {
     Conflict(&'a str),
 }
 
+fn clocks(unix_micros: u64) -> Now {
+    Now { time: format::time(unix_micros), unix_micros }
+}
+
+/// Returns the record with corrected times, if the clock seems to have been set back since it was written.
+fn corrected<V>(lock: &Lock<'_>, found: &Found<V>) -> Option<Record> {
+    let mut record = format::read(&found.record.as_ref()?.0)?;
+    record.follow_clock(lock.token == REVOKER, clocks(found.now)).then_some(record)
+}
+
 fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change {
     let expires = expires(after);
     let lease_end = after.holders.iter().map(|holder| format::micros(holder.until)).max().unwrap_or_default();
     // A backend lists only held keys, so a result that has to be listed counts as held.
     let held_until = if is_listed(lock.key) { expires } else { lease_end };
+    let is_durable = before.result != after.result || before.last_token != after.last_token;
+    let mut written = after.clone();
+    written.note_write(now);
     Change {
-        record: (expires > now.unix_micros).then(|| format::write(after)),
+        record: (expires > now.unix_micros).then(|| format::write(&written)),
         held_until,
         expires,
-        is_durable: before.result != after.result || before.last_token != after.last_token,
+        is_durable,
+        is_expendable: !is_durable && after.result.is_none() && after.last_token == 0,
+        guessed_now: None,
     }
 }
 

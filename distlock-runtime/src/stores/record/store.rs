@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -12,7 +13,7 @@ use tracing::{debug, warn};
 
 use super::backend::{Backend, Page, Reply, Search};
 use super::rules::{self, Now, Record};
-use super::step::{SWEEPER, Steps};
+use super::step::{REVOKER, SWEEPER, Steps};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock, Pages, Released, Renewed,
     Shard, Store, StoreError, Unsupported, is_listed, paged, pages,
@@ -34,11 +35,18 @@ const SWEEP_PAUSE: Duration = Duration::from_secs(2);
 /// The timeout of requests that have no caller with one of its own.
 const LONG: Duration = Duration::from_secs(30);
 
+/// How long a shutdown waits for requests that are under way, to close their connections.
+const GOODBYE: Duration = Duration::from_millis(500);
+
 /// A [`Store`] on a [`Backend`]. It has a thread of its own, and deletes expired records in the background.
 pub struct RecordStore<B> {
     steps: Arc<Steps<B>>,
     connect_timeout: Duration,
     thread: IoThread,
+    /// Counts the timeouts if the backend may block `thread`.
+    timers: Option<IoThread>,
+    /// Set from a shutdown to the next acquisition. A sweep would connect again.
+    is_disconnected: AtomicBool,
 }
 
 impl<B: Backend> RecordStore<B> {
@@ -48,8 +56,14 @@ impl<B: Backend> RecordStore<B> {
     ///
     /// If its thread can't be started.
     pub fn new(backend: B, connect_timeout: Duration) -> Result<RecordStore<B>, LockError> {
-        let thread = IoThread::start("distlock-records").map_err(|error| LockError::no_thread("the store", &error))?;
-        Ok(RecordStore { steps: Arc::new(Steps::new(backend)), connect_timeout, thread })
+        let start = |name| IoThread::start(name).map_err(|error| LockError::no_thread("the store", &error));
+        Ok(RecordStore {
+            steps: Arc::new(Steps::new(backend)),
+            connect_timeout,
+            thread: start("distlock-records")?,
+            timers: B::MAY_BLOCK.then(|| start("distlock-timers")).transpose()?,
+            is_disconnected: AtomicBool::new(false),
+        })
     }
 
     async fn on_thread<T: Send + 'static, F: Future<Output = Reply<T>> + Send + 'static>(
@@ -58,10 +72,15 @@ impl<B: Backend> RecordStore<B> {
         work: impl FnOnce(Arc<Steps<B>>) -> F,
     ) -> Reply<T> {
         let work = work(self.steps.clone());
-        match self.thread.runtime.spawn(async move { timeout(time, work).await }).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Err(StoreError::unanswered(format!("{self:?} did not answer within {time:?}"))),
-            Err(_) => Err(StoreError::unanswered("the store's thread has ended")),
+        let task = self.thread.runtime.spawn(async move { timeout(time, work).await });
+        let answer = match &self.timers {
+            Some(timers) => timers.timeout(time, task).await.ok(),
+            None => Some(task.await),
+        };
+        match answer {
+            Some(Ok(Ok(answer))) => answer,
+            Some(Err(_)) => Err(StoreError::unanswered("the store's thread has ended")),
+            _ => Err(StoreError::unanswered(format!("{self:?} did not answer within {time:?}"))),
         }
     }
 
@@ -142,6 +161,11 @@ impl<B: Backend> Store for RecordStore<B> {
         Box::pin(self.on_thread(self.connect_timeout, |steps| async move { steps.backend.connect().await }))
     }
 
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        self.is_disconnected.store(true, Ordering::Relaxed);
+        Box::pin(self.on_thread(GOODBYE, |steps| async move { steps.backend.disconnect().map(Ok).await }).map(drop))
+    }
+
     fn migrate(&self) -> Boxed<'_, Reply<()>> {
         Box::pin(self.on_thread(LONG, |steps| async move { steps.backend.migrate().await }))
     }
@@ -155,13 +179,20 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Reply<Acquired>> {
-        Box::pin(self.step(locks, |records, locks, now| {
+        self.is_disconnected.store(false, Ordering::Relaxed);
+        let step = self.step(locks, |records, locks, now| {
             let answer = rules::acquire(records, locks, now);
             if locks.len() > 1 && !matches!(answer, Acquired::Granted(_)) {
                 // Records are written one by one, so an earlier try may have taken some.
                 for (record, lock) in records.iter_mut().zip(locks) {
                     record.holders.retain(|holder| holder.token != lock.token);
                 }
+            }
+            answer
+        });
+        Box::pin(step.map(|mut answer| {
+            if let Ok(Acquired::Refused(refusal)) = &mut answer {
+                refusal.unsettled = locks.iter().any(|lock| self.steps.is_in_doubt(lock.token));
             }
             answer
         }))
@@ -173,7 +204,7 @@ impl<B: Backend> Store for RecordStore<B> {
                 Acquired::Granted(grant) => waiters::Reply::Granted(grant),
                 Acquired::Done(result) => waiters::Reply::Done(result),
                 Acquired::Refused(refusal) => {
-                    let ahead = record.queue.iter().position(|waiting| waiting.token == lock.token);
+                    let ahead = record.waiters().position(|waiting| waiting.token == lock.token);
                     waiters::Reply::Refused { refusal, ahead: ahead.and_then(|ahead| ahead.try_into().ok()) }
                 }
             })
@@ -236,7 +267,7 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Reply<Vec<Holder>>> {
-        Box::pin(self.step_of_one(lock, |record, _, now| record.revoke(now)))
+        Box::pin(self.step_of_one(Lock { token: REVOKER, ..lock }, |record, _, now| record.revoke(now)))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
@@ -250,6 +281,9 @@ impl<B: Backend> Store for RecordStore<B> {
         let sweeps = async {
             let mut from = None;
             loop {
+                while self.is_disconnected.load(Ordering::Relaxed) {
+                    sleep(SWEEP_PAUSE).await;
+                }
                 match self.sweep(from.take()).await {
                     Ok(next) => from = next,
                     Err(error) => {

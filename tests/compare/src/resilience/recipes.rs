@@ -46,8 +46,20 @@ pub(super) const HELD: Scenario = Scenario {
     run: |case| Box::pin(held(case)),
 };
 
+pub(super) const SOME_HELD: Scenario = Scenario {
+    name: "someheld",
+    title: "Some keys are held",
+    about: "64 tasks make one attempt for each call. A call has a new key, or with a chance of 5 % one of 1,000 that another lock manager \
+            holds. The figures are medians of nine rounds of half a second.",
+    columns: &["all free, calls/s", "5 % held, calls/s", "of all free"],
+    cases: &["ZooKeeper"],
+    run: |case| Box::pin(some_held(case)),
+};
+
 enum Contender {
     Distlock(LockManager),
+    /// Makes one attempt, with this chance for a key that is held.
+    Trying(LockManager, f64),
     Etcd(Box<etcd_client::LockClient>, i64),
     ZooKeeper(Client),
 }
@@ -67,6 +79,12 @@ impl Contender {
         match self {
             Contender::Distlock(locks) => {
                 locks.lock(key).wait(seconds(10)).run(async { Ok::<_, LockError>(()) }).await.unwrap();
+            }
+            Contender::Trying(locks, chance) => {
+                let is_held = fastrand::f64() < *chance;
+                let key = if is_held { format!("held:{}", fastrand::u32(..1_000)) } else { key.to_owned() };
+                let outcome = locks.lock(key).run(async { Ok::<_, LockError>(()) }).await;
+                assert_eq!(outcome.err().map(|error| error.is_busy()), is_held.then_some(true));
             }
             Contender::Etcd(client, lease) => {
                 let mut client = client.clone();
@@ -91,11 +109,27 @@ async fn free(case: &str) -> String {
     let leader = &quorum.addresses[quorum.leader().await];
     let contenders =
         [Contender::other(&store, leader).await, Contender::Distlock(store.connect_at(leader).await)].map(Arc::new);
+    ratio(case, &contenders, tasks).await
+}
+
+async fn some_held(case: &str) -> String {
+    let store = Store::start(case).await;
+    let quorum = store.quorum().unwrap();
+    let connect = async || store.connect_at(&quorum.addresses[quorum.leader().await]).await;
+    let (holder, mut guards) = (connect().await, Vec::new());
+    for number in 0..1_000 {
+        guards.push(holder.lock(format!("held:{number}")).ttl(seconds(30)).acquire().await.unwrap());
+    }
+    let contenders = [Contender::Trying(connect().await, 0.0), Contender::Trying(connect().await, 0.05)];
+    ratio(case, &contenders.map(Arc::new), 64).await
+}
+
+async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> String {
     // A JVM takes its time to compile.
     let (mut rates, warm_up) = ([Vec::new(), Vec::new()], if case.starts_with("etcd") { 1 } else { 12 });
     for round in 0..warm_up + 9 {
         for side in [round % 2, 1 - round % 2] {
-            let rate = rate(&contenders[side], tasks, case.contains("new keys")).await;
+            let rate = rate(&contenders[side], tasks, !case.contains("own key")).await;
             rates[side].extend((round >= warm_up).then_some(rate));
         }
     }

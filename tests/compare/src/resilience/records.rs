@@ -1,11 +1,13 @@
 //! The two stores that keep one record for each key.
 
+use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager};
 use futures_util::future::join_all;
+use harness::folder::Folder;
 use harness::server::Server;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Opts, OptsBuilder, Pool, PoolConstraints, PoolOpts};
@@ -18,13 +20,15 @@ use crate::statistics::Spread;
 pub(super) const FREE: Scenario = Scenario {
     name: "records",
     title: "A free lock",
-    about: "Each call has a new key. The baseline of files is distlock on a Redis with `appendfsync always`, on the same disk. That of MariaDB \
+    about: "Each call has a new key. The baseline of files is distlock on a Redis without persistence, and for idempotent calls on one with \
+            `appendfsync always`, on the same disk. `flock` opens, locks and deletes a file. The baseline of MariaDB \
             is a hand-written `INSERT` and `DELETE`, as prepared statements on a pool of 16 connections. The figures are medians of nine \
             rounds of half a second.",
     columns: &["baseline, calls/s", "distlock, calls/s", "of the baseline"],
     cases: &[
         "files, 1 task",
         "files, 64 tasks",
+        "files beside `flock`, 1 task",
         "files, `idempotent`, 1 task",
         "files, `idempotent`, 64 tasks",
         "MariaDB, 1 task",
@@ -57,6 +61,7 @@ enum Contender {
     Plain(LockManager),
     Idempotent(LockManager),
     ByHand(Pool),
+    Flock(Folder),
 }
 
 impl Contender {
@@ -75,6 +80,12 @@ impl Contender {
         match self {
             Contender::Plain(locks) => locks.lock(key).run(work).await.unwrap(),
             Contender::Idempotent(locks) => locks.lock(key).idempotent(LONG).run(work).await.unwrap(),
+            Contender::Flock(folder) => {
+                let path = folder.root().with_file_name(key);
+                let file = File::create(&path).unwrap();
+                file.lock().unwrap();
+                fs::remove_file(path).unwrap();
+            }
             Contender::ByHand(pool) => {
                 let token = fastrand::u64(..);
                 for statement in [
@@ -108,10 +119,13 @@ async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64,
 
 async fn free(case: &str) -> String {
     let (store, tasks) = (Store::start(case).await, if case.ends_with("1 task") { 1 } else { 64 });
-    let redis = Server::options().directive("appendonly", "yes").directive("appendfsync", "always").start().await;
-    let on = if case.contains("idempotent") { Contender::Idempotent } else { Contender::Plain };
+    let is_durable = case.contains("idempotent");
+    let appends = if is_durable { "yes" } else { "no" };
+    let redis = Server::options().directive("appendonly", appends).directive("appendfsync", "always").start().await;
+    let on = if is_durable { Contender::Idempotent } else { Contender::Plain };
     let baseline = match &store {
         Store::Mysql(server) => Contender::by_hand(&server.url()).await,
+        _ if case.contains("flock") => Contender::Flock(Folder::on_disk()),
         _ => on(connect(redis.url()).await),
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);

@@ -1,0 +1,218 @@
+//! One connection: its login, its requests and its goodbye.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use mysql_async::prelude::Queryable;
+use mysql_async::{ClientIdentity, Conn, DriverError, Error, OptsBuilder, Row, SslOpts, Value};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use tokio::task::unconstrained;
+
+use super::errors::{explain, explain_login};
+use super::relay;
+use super::url::Address;
+use crate::gauge::{Counted, Gauge};
+use crate::store::StoreError;
+use crate::stores::net::dial::handshake;
+use crate::stores::net::tls::{Tls, Trust, provider};
+use crate::stores::net::url::Host;
+use crate::stores::record::backend::Reply;
+use crate::sync::Mutex;
+
+/// Whether the server is a replica. Without this check, a user with all rights could write there.
+pub(super) const IS_READ_ONLY: &str = "@@read_only NOT IN ('0', 'OFF') OR @@innodb_read_only";
+
+/// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing locked for long.
+///
+/// The last statement fails on a server that is too old to renew or release a lock.
+const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; SET autocommit = 1, completion_type = 0, \
+    sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_safe_updates = 0, sql_select_limit = 1000000, \
+    group_concat_max_len = 65536, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
+    SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
+
+/// One way to a server.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) enum Endpoint {
+    Tcp(Host, SocketAddr),
+    Socket(String),
+}
+
+pub(super) struct Dialer {
+    pub(super) address: Address,
+    /// The connections that are open, or are being opened.
+    pub(super) open: Gauge,
+    /// Whether each server offers TLS, if the URL leaves that open.
+    has_tls: Mutex<HashMap<SocketAddr, bool>>,
+}
+
+pub(super) struct Connection {
+    /// It is `None` only during the goodbye.
+    client: Option<Conn>,
+    /// Such as `MySQL at host:3306`.
+    pub(super) server: String,
+    /// Tells servers apart, by whatever endpoint they are reached.
+    pub(super) identity: Vec<u8>,
+    pub(super) is_read_only: bool,
+    /// Whether it goes through the [`relay`], which is a little slower.
+    pub(super) is_relayed: bool,
+    /// Such a one may have been closed while it was idle.
+    pub(super) was_used: bool,
+    _open: Counted,
+}
+
+/// The outcome of one statement.
+pub(super) struct Outcome {
+    /// The cells are in the text protocol, and NULL is empty.
+    pub(super) rows: Vec<Vec<Vec<u8>>>,
+    pub(super) affected: u64,
+    pub(super) has_insert_id: bool,
+}
+
+impl Dialer {
+    pub(super) fn new(address: Address) -> Dialer {
+        Dialer { address, open: Gauge::default(), has_tls: Mutex::default() }
+    }
+
+    pub(super) async fn connect(&self, endpoint: &Endpoint) -> Reply<Connection> {
+        let Address { target, database, .. } = &self.address;
+        let (user, password) = target.login().await?.unzip();
+        let options = OptsBuilder::default()
+            .user(user)
+            .pass(password)
+            .db_name(Some(database))
+            .prefer_socket(false)
+            .tcp_keepalive(Some(Duration::from_secs(15)))
+            // With these two, the driver needn't ask the server.
+            .max_allowed_packet(Some(1 << 30))
+            .wait_timeout(Some(30))
+            .connect_attribute("program_name", "distlock");
+        let server = match endpoint {
+            Endpoint::Tcp(host, _) => format!("MySQL at {host}"),
+            Endpoint::Socket(path) => format!("MySQL at {path}"),
+        };
+        let steps = async {
+            let open = self.open.count();
+            let (client, is_relayed) = match endpoint {
+                Endpoint::Tcp(host, address) => self.log_in(options.ip_or_hostname(&host.name), *address).await,
+                Endpoint::Socket(path) => Conn::new(options.socket(Some(path))).await.map(|client| (client, false)),
+            }
+            .map_err(|error| explain_login(error, &server))?;
+            Connection::begin(client, server.clone(), is_relayed, open).await
+        };
+        let time = target.connect_timeout;
+        let silent = || Err(StoreError::transient(format!("{server} did not answer within {time:?}")));
+        handshake(time, steps).await.unwrap_or_else(silent).map_err(StoreError::nothing_done)
+    }
+
+    /// Also returns whether the connection is relayed.
+    async fn log_in(&self, options: OptsBuilder, server: SocketAddr) -> mysql_async::Result<(Conn, bool)> {
+        let Address { target, is_tls_optional, .. } = &self.address;
+        let known = if *is_tls_optional && target.tls.is_some() {
+            self.has_tls.lock().get(&server).copied()
+        } else {
+            Some(true)
+        };
+        let (has_tls, address) = match known {
+            Some(has_tls) => (has_tls, server),
+            None => relay::start(server, self.open.count()).await?,
+        };
+        let options = options.resolved_ips(Some([address.ip()])).tcp_port(address.port());
+        let tls = target.tls.as_ref().filter(|_| has_tls);
+        // The plugin for access tokens sends them as they are, so it needs a server that has proved who it is.
+        let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
+        let client = Conn::new(options.ssl_opts(tls.map(ssl_options)).enable_cleartext_plugin(is_verified)).await;
+        // After a failed login, the server is asked again. It may have got or lost its TLS.
+        match client {
+            Ok(_) => self.has_tls.lock().insert(server, has_tls),
+            Err(_) => self.has_tls.lock().remove(&server),
+        };
+        match client {
+            Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if *is_tls_optional => {
+                Err(DriverError::ConnectionClosed.into())
+            }
+            client => Ok((client?, known.is_none())),
+        }
+    }
+}
+
+impl Connection {
+    async fn begin(client: Conn, server: String, is_relayed: bool, open: Counted) -> Reply<Connection> {
+        let (major, minor, patch) = client.server_version();
+        let mut connection = Connection {
+            client: Some(client),
+            server,
+            identity: Vec::new(),
+            is_read_only: true,
+            is_relayed,
+            was_used: false,
+            _open: open,
+        };
+        let sql = format!("SELECT {IS_READ_ONLY}, @@server_id, @@hostname, @@port, @@datadir; {SESSION}");
+        let outcomes = connection.query(sql).await.map_err(|error| match error {
+            Error::Server(answer) if answer.code == 1064 => StoreError::permanent(format!(
+                "{} has version {major}.{minor}.{patch}, which lacks `SKIP LOCKED`; distlock needs MySQL 8.0.22 or MariaDB 10.6",
+                connection.server
+            )),
+            error => explain(error, &connection.server),
+        })?;
+        if let Some([is_read_only, identity @ ..]) =
+            outcomes.first().and_then(|first| first.rows.first()).map(Vec::as_slice)
+        {
+            connection.is_read_only = is_read_only != b"0";
+            connection.identity = identity.join(&0);
+        }
+        Ok(connection)
+    }
+
+    pub(super) async fn query(&mut self, sql: String) -> mysql_async::Result<Arc<[Outcome]>> {
+        let client = self.client.as_mut().ok_or(DriverError::ConnectionClosed)?;
+        let text = |cell| if let Value::Bytes(bytes) = cell { bytes } else { Vec::new() };
+        let (mut answers, mut outcomes) = (client.query_iter(sql).await?, Vec::new());
+        // `is_empty` would skip a last outcome without rows.
+        while answers.columns().is_some() {
+            let (affected, has_insert_id) = (answers.affected_rows(), answers.last_insert_id().is_some());
+            let rows = answers.map(|row: Row| row.unwrap().into_iter().map(text).collect()).await?;
+            outcomes.push(Outcome { rows, affected, has_insert_id });
+        }
+        // This returns the error of any statement but the first.
+        answers.drop_result().await?;
+        Ok(outcomes.into())
+    }
+}
+
+/// Sends `COM_QUIT`, or the server would log an aborted connection. An idle socket takes these few bytes at once.
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(client) = self.client.take() {
+            let _ = unconstrained(client.disconnect()).now_or_never();
+        }
+    }
+}
+
+fn ssl_options(tls: &Tls) -> SslOpts {
+    // The driver fails at the first root that it can't parse.
+    static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
+        let mut roots = rustls_native_certs::load_native_certs().certs;
+        roots.retain(|root| RootCertStore::empty().add(root.clone()).is_ok());
+        roots
+    });
+
+    // The driver would panic if rustls had no default.
+    provider();
+    let certificates = tls.certificates();
+    let roots = match certificates.roots {
+        Some(roots) => vec![roots.text.into()],
+        None if tls.trust == Trust::Anybody => Vec::new(),
+        None => SYSTEM_ROOTS.iter().map(|root| root.as_ref().into()).collect(),
+    };
+    let identity = certificates.client.map(|(chain, key)| ClientIdentity::new(chain.text.into(), key.text.into()));
+    SslOpts::default()
+        .with_disable_built_in_roots(!roots.is_empty())
+        .with_root_certs(roots)
+        .with_client_identity(identity)
+        .with_danger_accept_invalid_certs(tls.trust == Trust::Anybody)
+}

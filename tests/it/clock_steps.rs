@@ -1,0 +1,101 @@
+//! The records of files and MySQL, after the store's clock was set back.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use distlock::record::{Backend, Change, Found, RecordStore, Search};
+use distlock::store::{Acquired, Lock, Store, StoreError};
+
+use crate::fixture::LONG;
+
+const SECOND: u64 = 1_000_000;
+const HOUR: u64 = 3_600 * SECOND;
+const NOON: u64 = 500_000 * HOUR;
+
+/// Its clock stands still. The next reading is `lag` too early, as if its reader had been paused.
+#[derive(Debug, Default)]
+struct Table {
+    rows: Mutex<HashMap<String, String>>,
+    now: AtomicU64,
+    lag: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Shared(Arc<Table>);
+
+impl Backend for Shared {
+    type Version = ();
+    type Cursor = ();
+
+    async fn get(&self, key: &str) -> Result<Found<()>, StoreError> {
+        let Table { rows, now, lag } = &*self.0;
+        let record = rows.lock().unwrap().get(key).map(|text| (text.clone(), ()));
+        Ok(Found { record, now: now.load(SeqCst) - lag.swap(0, SeqCst) })
+    }
+
+    async fn put_if(&self, key: &str, _: Option<()>, change: Change) -> Result<bool, StoreError> {
+        let mut rows = self.0.rows.lock().unwrap();
+        rows.remove(key);
+        rows.extend(change.record.map(|text| (key.to_owned(), text)));
+        Ok(true)
+    }
+
+    async fn keys(&self, _: Search, _: Option<()>) -> Result<(Vec<String>, Option<()>), StoreError> {
+        Ok((Vec::new(), None))
+    }
+}
+
+fn store() -> (Arc<Table>, impl Store) {
+    let table = Arc::new(Table { now: NOON.into(), ..Table::default() });
+    (table.clone(), RecordStore::new(Shared(table), LONG).unwrap())
+}
+
+fn lock(token: &str) -> Lock<'_> {
+    let mut lock = Lock::new("k", token, Duration::from_secs(30));
+    lock.timeout = LONG;
+    lock
+}
+
+/// Returns the seconds for which a new caller is refused, or `None` if it gets the lock.
+async fn refusal(store: &impl Store) -> Option<u64> {
+    match store.acquire(&[lock("next")]).await.unwrap() {
+        Acquired::Refused(refusal) => Some(refusal.remaining.as_secs()),
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn a_lease_keeps_what_it_had_left() {
+    let (table, store) = store();
+    store.acquire(&[lock("crashed")]).await.unwrap();
+    // The lock has been held for longer than the clock will be set back.
+    for _ in 0..5 {
+        table.now.fetch_add(20 * SECOND, SeqCst);
+        store.renew(&[lock("crashed")], &|_, renewed| assert!(renewed.is_ok())).await;
+    }
+    table.lag.store(20 * SECOND, SeqCst);
+    assert_eq!(refusal(&store).await, Some(30), "a late reader has taken its lag for a step of the clock");
+    for step in [60 * SECOND, 3 * HOUR] {
+        table.now.fetch_sub(step, SeqCst);
+        assert_eq!(refusal(&store).await, Some(30));
+    }
+    table.now.fetch_add(30 * SECOND, SeqCst);
+    assert_eq!(refusal(&store).await, None);
+}
+
+#[tokio::test]
+async fn revoke_corrects_a_record_of_an_earlier_version_and_keeps_its_result() {
+    for role in ["holds", "waits"] {
+        let (table, store) = store();
+        let (written, result) = (NOON + 3 * HOUR, format!("result {}\n7", NOON + 24 * HOUR));
+        let text =
+            format!("record 1\ntoken 0\n{role} exclusive {} {} t o\n{result}", written + 2 * SECOND, written / 1_000);
+        table.rows.lock().unwrap().insert("k".to_owned(), text);
+        assert_eq!(refusal(&store).await, Some(10_802));
+        store.revoke(lock("")).await.unwrap();
+        assert_eq!(refusal(&store).await, Some(2));
+        assert!(table.rows.lock().unwrap()["k"].ends_with(&result));
+    }
+}
