@@ -95,14 +95,12 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
         }
     }
     let mut acquiring = Acquiring::new(call, acquisition, request.terms.wait);
-    let guard = if request.terms.wait.is_none() {
-        let lease = acquiring.with_retries().await?;
-        acquiring.into_guard(lease)
+    let (lease, front) = if request.terms.wait.is_none() {
+        (acquiring.with_retries().await?, None)
     } else if request.keys.len() == 1 {
-        acquiring.wait_for_one().await?.into_guard(acquiring)
+        acquiring.wait_for_one().await?
     } else {
-        let lease = acquiring.wait_for_several().boxed().await?;
-        acquiring.into_guard(lease)
+        (acquiring.wait_for_several().boxed().await?, None)
     };
-    Ok(guard.reported()?)
+    Ok(LockGuard::new(acquiring.call, lease, front).reported()?)
 }

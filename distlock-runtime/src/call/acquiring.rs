@@ -8,7 +8,6 @@ use futures_util::FutureExt;
 
 use super::claim::{Admitted, Claim, NoLock, Refused};
 use super::engine::ActiveCall;
-use super::guard::LockGuard;
 use crate::LockError;
 use crate::admission::Lane;
 use crate::clock::Time;
@@ -57,10 +56,6 @@ impl<'a> Acquiring<'a> {
 
     pub(super) fn request(&self) -> &'a Arc<Request> {
         &self.acquisition.request
-    }
-
-    pub(super) fn into_guard(self, lease: Lease) -> LockGuard {
-        LockGuard::new(self.call, lease)
     }
 
     /// Reports the last refusal, and returns the call's error.

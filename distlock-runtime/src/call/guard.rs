@@ -68,7 +68,7 @@ pub(super) enum NestedLock {
 }
 
 impl LockGuard {
-    pub(super) fn new(mut call: ActiveCall, lease: Lease) -> LockGuard {
+    pub(super) fn new(mut call: ActiveCall, lease: Lease, front: Option<(Front, HandOvers)>) -> LockGuard {
         call.waiting = None;
         LockGuard {
             lease,
@@ -78,7 +78,7 @@ impl LockGuard {
             result: None,
             backup: None,
             mark: None,
-            front: None,
+            front,
             nested_locks: Vec::new(),
             added: None,
             counted: None,
@@ -107,20 +107,9 @@ impl LockGuard {
         nested_locks: Vec<NestedLock>,
         added: Option<LockGuard>,
     ) -> LockGuard {
-        let mut guard = LockGuard::new(call, lease);
+        let mut guard = LockGuard::new(call, lease, None);
         (guard.is_released, guard.nested_locks, guard.added) = (true, nested_locks, added.map(Box::new));
         guard
-    }
-
-    pub(super) fn at_front(mut self, front: Option<Front>, hand_overs: HandOvers) -> LockGuard {
-        self.front = front.map(|front| (front, hand_overs));
-        self
-    }
-
-    /// Leaves the front, so that the lock goes back to the store in any case.
-    pub(super) fn not_passed_on(mut self) -> LockGuard {
-        self.front = None;
-        self
     }
 
     /// Has the result of an idempotent call saved when the lock is released.
@@ -361,7 +350,7 @@ impl LockGuard {
 
     /// Moves all duties of this guard into a new one, while this one is dropped.
     fn take(&mut self) -> LockGuard {
-        let mut rest = LockGuard::new(self.call.engine.clone().enter_again(), self.lease.clone());
+        let mut rest = LockGuard::new(self.call.engine.clone().enter_again(), self.lease.clone(), None);
         // The calling task stops being a holder now.
         rest.counted = self.counted.take();
         mem::replace(self, rest)

@@ -27,18 +27,17 @@ use futures_util::FutureExt;
 use super::acquiring::{Acquiring, SHORTEST_WAIT};
 use super::claim::{NoLock, Refused, accept, granted};
 use super::engine::{AGAIN, Engine};
-use super::guard::LockGuard;
 use crate::lease::Lease;
 use crate::queue::{Front, HandOver, HandOvers, LocalQueue, PassedLock, StoreWait};
 use crate::request::{Acquisition, Request};
 
 impl Acquiring<'_> {
-    /// Waits for one lock.
+    /// Waits for one lock. Also returns the front of the local queue, if that goes on to the next caller when the lock is released.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, its place goes to the next caller of this process, or is given up.
-    pub(super) async fn wait_for_one(&mut self) -> Result<Granted, NoLock> {
+    pub(super) async fn wait_for_one(&mut self) -> Result<(Lease, Option<(Front, HandOvers)>), NoLock> {
         let request = self.request();
         let engine = &self.call.engine;
         if engine.has_max_waiters() && engine.admission().try_admit(&request.keys, self.call.lane).is_none() {
@@ -62,7 +61,7 @@ impl Acquiring<'_> {
         if front.is_some() {
             queue.held_by(&lease);
         }
-        Ok(Granted { lease, front, hand_overs })
+        Ok((lease, front.zip(Some(hand_overs))))
     }
 
     /// Takes what the caller before has left, or else waits in the store's queue.
@@ -149,19 +148,6 @@ impl Acquiring<'_> {
             }
             refused.report(&acquisition, false);
         }
-    }
-}
-
-/// A lock, with the front of the local queue that goes on to the next caller when it's released.
-pub(super) struct Granted {
-    lease: Lease,
-    front: Option<Front>,
-    hand_overs: HandOvers,
-}
-
-impl Granted {
-    pub(super) fn into_guard(self, acquiring: Acquiring<'_>) -> LockGuard {
-        acquiring.into_guard(self.lease).at_front(self.front, self.hand_overs)
     }
 }
 

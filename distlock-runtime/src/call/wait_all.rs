@@ -45,7 +45,9 @@ impl Acquiring<'_> {
                 let left = self.deadline.remaining().max(Duration::from_millis(1));
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
                 let mut part = Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
-                let part = Box::pin(part.wait_for_one()).await?.into_guard(part).not_passed_on();
+                let (lease, _front) = Box::pin(part.wait_for_one()).await?;
+                // Without the front, the lock goes back to the store in any case.
+                let part = LockGuard::new(part.call, lease, None);
                 // If nobody polls this call any more, its locks are free a ttl later.
                 self.call.engine.watchdog.renew_until(part.lease(), self.deadline);
                 parts.push(part);
