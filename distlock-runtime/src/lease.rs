@@ -27,7 +27,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::sync::{Notify, RwLock};
+use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use self::mark::Mark;
 use self::phase::{AtomicPhase, Phase};
@@ -97,7 +97,7 @@ struct Inner {
     transaction: transaction::Transaction,
     retention: Mutex<retention::State>,
     /// For each key, what its nested calls lock among themselves.
-    nested_locks: OnceLock<Box<[Arc<RwLock<()>>]>>,
+    nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
 }
 
 impl Lease {

@@ -6,7 +6,7 @@ use std::{fmt, mem};
 
 use futures_util::FutureExt;
 use futures_util::future::select;
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::engine::{ActiveCall, Engine};
 use super::holders::CountedGuard;
@@ -53,18 +53,11 @@ pub struct LockGuard {
     /// The front of the queue in which this call has waited. The next caller there can take over the lock.
     front: Option<(Front, HandOvers)>,
     /// What a nested call holds, so that others of the same function wait for it.
-    nested_locks: Vec<NestedLock>,
+    nested_locks: Vec<OwnedSemaphorePermit>,
     /// The locks that a nested call has acquired on top of those of the outer calls.
     added: Option<Box<LockGuard>>,
     /// Boxed to keep the futures of locked functions small, which never have one.
     counted: Option<Box<CountedGuard>>,
-}
-
-/// Keeps other nested calls of the same function waiting, until it's dropped.
-#[allow(dead_code, reason = "it is there to be dropped")]
-pub(super) enum NestedLock {
-    Together(OwnedRwLockReadGuard<()>),
-    Alone(OwnedRwLockWriteGuard<()>),
 }
 
 impl LockGuard {
@@ -104,7 +97,7 @@ impl LockGuard {
     pub(super) fn nested(
         call: ActiveCall,
         lease: Lease,
-        nested_locks: Vec<NestedLock>,
+        nested_locks: Vec<OwnedSemaphorePermit>,
         added: Option<LockGuard>,
     ) -> LockGuard {
         let mut guard = LockGuard::new(call, lease, None);

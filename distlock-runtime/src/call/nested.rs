@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tokio::sync::RwLock;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::claim::{NoLock, Refused};
 use super::engine::Engine;
-use super::guard::{LockGuard, NestedLock};
+use super::guard::LockGuard;
 use super::{fencing, frames};
 use crate::LockError;
 use crate::clock::Time;
@@ -24,7 +24,7 @@ pub(super) struct NestedCall<'a> {
     held: Vec<(&'a Key, Lease)>,
     /// The innermost lease that has all keys of the call. If there is one, its mode counts.
     covering: Option<Lease>,
-    locks: Vec<NestedLock>,
+    locks: Vec<OwnedSemaphorePermit>,
     started: Time,
     until: Time,
 }
@@ -56,20 +56,24 @@ impl<'a> NestedCall<'a> {
             .try_for_each(|(key, outer)| check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request))
     }
 
-    /// Waits until no other nested call of the same function uses the keys.
+    /// Waits until no other nested call of the same function uses the keys, for as long as the call would wait for any other holder.
     pub(super) async fn exclude_siblings(&mut self, engine: &Engine) -> Result<(), NoLock> {
         self.check()?;
         let request = self.request;
         request.context.count_attempt();
         for (key, outer) in &self.held {
-            let Some(lock) = outer.nested_lock(key) else { continue };
-            let Some(lock) = take_nested_lock(engine, lock, request, self.until).await? else {
+            let Some((lock, permits)) = outer.nested_lock(key, request.terms.mode) else { continue };
+            let mut taken = lock.clone().try_acquire_many_owned(permits).ok();
+            if taken.is_none() && Time::now() < self.until {
+                taken = engine.until(self.until, lock.clone().acquire_many_owned(permits)).await?.and_then(Result::ok);
+            }
+            let Some(taken) = taken else {
                 let index = request.keys.iter().position(|wanted| wanted == *key).unwrap_or_default();
                 let refused = Refused::Held(Refusal { index, ..Refusal::by(&*engine.owner, outer.remaining()) });
                 refused.report(&Acquisition::new(request.clone()), true);
                 return Err(refused.into_no_lock(request, self.started));
             };
-            self.locks.push(lock);
+            self.locks.push(taken);
         }
         Ok(())
     }
@@ -159,30 +163,4 @@ async fn look_for_result(
         }
         engine.pause_after(&error, request, until).await?;
     }
-}
-
-/// Waits until no other nested call has the lock, for as long as the call would wait for any other holder. Readers have it together.
-async fn take_nested_lock(
-    engine: &Engine,
-    lock: &Arc<RwLock<()>>,
-    request: &Request,
-    until: Time,
-) -> Result<Option<NestedLock>, LockError> {
-    let together = request.terms.mode == LockMode::Read;
-    let at_once = if together {
-        lock.clone().try_read_owned().ok().map(NestedLock::Together)
-    } else {
-        lock.clone().try_write_owned().ok().map(NestedLock::Alone)
-    };
-    if at_once.is_some() || until <= Time::now() {
-        return Ok(at_once);
-    }
-    let waiting = async {
-        if together {
-            NestedLock::Together(lock.clone().read_owned().await)
-        } else {
-            NestedLock::Alone(lock.clone().write_owned().await)
-        }
-    };
-    engine.until(until, waiting).await
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use tokio::sync::RwLock;
+use tokio::sync::Semaphore;
 
 use super::Lease;
 use super::phase::Phase;
@@ -10,6 +10,10 @@ use crate::FencingToken;
 use crate::clock::Time;
 use crate::key::Key;
 use crate::request::Request;
+use crate::store::LockMode;
+
+/// The permits of a key's nested lock. Tokio's `RwLock` has as many.
+const PERMITS: u32 = u32::MAX >> 3;
 
 impl Lease {
     /// The lease of a call whose keys are held by the `outer` leases.
@@ -79,10 +83,12 @@ impl Lease {
         }
     }
 
-    /// What nested calls for `key` lock among themselves.
-    pub(crate) fn nested_lock(&self, key: &Key) -> Option<&Arc<RwLock<()>>> {
+    /// What nested calls for `key` lock among themselves, and how many permits a call takes of that. Readers have it together.
+    pub(crate) fn nested_lock(&self, key: &Key, mode: LockMode) -> Option<(&Arc<Semaphore>, u32)> {
         let keys = &self.request().keys;
-        let locks = self.0.nested_locks.get_or_init(|| keys.iter().map(|_| Arc::default()).collect());
-        locks.get(keys.iter().position(|known| known == key)?)
+        let create = |_| Arc::new(Semaphore::new(PERMITS as usize));
+        let locks = self.0.nested_locks.get_or_init(|| keys.iter().map(create).collect());
+        let lock = locks.get(keys.iter().position(|known| known == key)?)?;
+        Some((lock, if mode == LockMode::Read { 1 } else { PERMITS }))
     }
 }
