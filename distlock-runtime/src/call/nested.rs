@@ -92,29 +92,47 @@ impl<'a> NestedCall<'a> {
     ///
     /// This isn't a new call for the lock manager, so it goes on while that shuts down.
     pub(super) async fn enter(self, engine: Arc<Engine>, added: Option<LockGuard>) -> Result<LockGuard, NoLock> {
-        let NestedCall { request, held, locks, started, until, .. } = self;
-        let lease = Lease::nested(request.clone(), outer_leases(held, added.as_ref()));
+        let request = self.request;
+        let lease = Lease::nested(request.clone(), self.outer_leases(added.as_ref()));
         // While this waited, an outer function may have ended or lost its lock.
         lease.ensure_held()?;
-        if let Some(key) = request.result_key() {
-            look_for_result(&engine, request, key, (started, until)).await?;
-        }
+        self.look_for_result(&engine).await?;
         if request.terms.fencing_token && lease.any_fencing_token().is_none() {
-            lease.raise_fencing_token(fencing::issue(&engine, &lease, until).await?);
+            lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
         lease.acquisition().reporter().nested();
-        Ok(LockGuard::nested(engine.enter_again(), lease, locks, added))
+        Ok(LockGuard::nested(engine.enter_again(), lease, self.locks, added))
     }
-}
 
-fn outer_leases(held: Vec<(&Key, Lease)>, added: Option<&LockGuard>) -> Vec<Lease> {
-    let mut leases: Vec<Lease> = added.map(|guard| guard.lease().clone()).into_iter().collect();
-    for (_, outer) in held {
-        if !leases.iter().any(|known| known.is(&outer)) {
-            leases.push(outer);
+    fn outer_leases(&self, added: Option<&LockGuard>) -> Vec<Lease> {
+        let mut leases: Vec<Lease> = added.map(|guard| guard.lease().clone()).into_iter().collect();
+        for (_, outer) in &self.held {
+            if !leases.iter().any(|known| known.is(outer)) {
+                leases.push(outer.clone());
+            }
+        }
+        leases
+    }
+
+    /// Looks for the saved result of an idempotent call. While the outer function has the lock, nobody else saves one.
+    async fn look_for_result(&self, engine: &Engine) -> Result<(), NoLock> {
+        let request = self.request;
+        let Some(key) = request.result_key() else { return Ok(()) };
+        if let Some(result) = engine.watchdog.unsaved_result(key) {
+            return Err(NoLock::Done(result));
+        }
+        loop {
+            let error = match engine.store.result(request.lock(key, "", request.terms.command_timeout)).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(result)) => return Err(NoLock::Done(result.into())),
+                Err(error) => error,
+            };
+            if !error.is_transient() || Time::now() >= self.until {
+                return Err(Refused::Failed(error).into_no_lock(request, self.started));
+            }
+            engine.pause_after(&error, request, self.until).await?;
         }
     }
-    leases
 }
 
 /// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the caller would wait for itself.
@@ -140,27 +158,4 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
         return Err(invalid("idempotent", reason));
     }
     Ok(())
-}
-
-/// Looks for the saved result of a nested call. While the outer function has the lock, nobody else saves one.
-async fn look_for_result(
-    engine: &Engine,
-    request: &Request,
-    result_key: &Key,
-    (started, until): (Time, Time),
-) -> Result<(), NoLock> {
-    if let Some(result) = engine.watchdog.unsaved_result(result_key) {
-        return Err(NoLock::Done(result));
-    }
-    loop {
-        let error = match engine.store.result(request.lock(result_key, "", request.terms.command_timeout)).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(result)) => return Err(NoLock::Done(result.into())),
-            Err(error) => error,
-        };
-        if !error.is_transient() || Time::now() >= until {
-            return Err(Refused::Failed(error).into_no_lock(request, started));
-        }
-        engine.pause_after(&error, request, until).await?;
-    }
 }
