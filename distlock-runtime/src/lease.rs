@@ -27,6 +27,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, Semaphore};
 
 pub(crate) use self::mark::Mark;
@@ -91,7 +92,7 @@ struct Inner {
     lost: Notify,
     stop: stopping::Stop,
     /// Whom to wake if the lock is lost while the function waits for something.
-    body: Mutex<Option<Waker>>,
+    body: AtomicWaker,
     /// The calls that use this lease. They are woken when it ends, since another task may poll them by then.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
@@ -133,7 +134,7 @@ impl Lease {
             stop: stopping::Stop::default(),
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             progress: Mutex::default(),
-            body: Mutex::default(),
+            body: AtomicWaker::new(),
             nested: Mutex::default(),
             transaction: transaction::Transaction::default(),
             retention: Mutex::new(retention::State::Open(Weak::new())),
@@ -316,7 +317,7 @@ impl Lease {
             LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
             _ => reporter.lost(reason, self.held_for()),
         });
-        self.wake_body();
+        self.0.body.wake();
         self.wake_nested();
         self.0.lost.notify_waiters();
         for mark in self.marks() {
@@ -349,18 +350,7 @@ impl Lease {
 
     /// Has the task woken that polls the function, if the lock is lost.
     pub(crate) fn watch_body(&self, waker: &Waker) {
-        let mut body = self.0.body.lock();
-        match body.as_mut() {
-            Some(known) => known.clone_from(waker),
-            None => *body = Some(waker.clone()),
-        }
-    }
-
-    fn wake_body(&self) {
-        let body = self.0.body.lock().take();
-        if let Some(body) = body {
-            body.wake();
-        }
+        self.0.body.register(waker);
     }
 }
 

@@ -78,7 +78,7 @@ impl Lease {
     pub(super) fn wake_nested(&self) {
         let nested = std::mem::take(&mut *self.0.nested.lock());
         for nested in nested.iter().filter_map(Weak::upgrade).map(Lease) {
-            nested.wake_body();
+            nested.0.body.wake();
             nested.wake_nested();
         }
     }
