@@ -84,8 +84,8 @@ struct Inner {
     /// A nested call may add one, or raise it.
     fencing_token: Mutex<Option<FencingToken>>,
     acquired: Time,
-    /// When the lock was lost, in nanoseconds; 0 if it wasn't.
-    lost_at: AtomicU64,
+    /// When the lock was lost, if it was.
+    lost_at: OnceLock<Time>,
     /// Which of the keys was lost first.
     lost_key: AtomicUsize,
     /// Notified of the loss, and of the beginning of a shutdown.
@@ -128,7 +128,7 @@ impl Lease {
             fencing_token: Mutex::new(fencing_token),
             acquired,
             state: AtomicPhase::new(phase),
-            lost_at: AtomicU64::new(0),
+            lost_at: OnceLock::new(),
             lost_key: AtomicUsize::new(0),
             lost: Notify::new(),
             stop: stopping::Stop::default(),
@@ -310,7 +310,7 @@ impl Lease {
     }
 
     fn announce(&self, reason: LostReason) {
-        self.0.lost_at.store(Time::now().as_nanos(), Ordering::Relaxed);
+        self.0.lost_at.get_or_init(Time::now);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the caller must still wake.
         let (reporter, leads) = (self.acquisition().reporter(), self.request().terms.leads);
         let _ = events::contained(|| match reason {
@@ -327,19 +327,12 @@ impl Lease {
 
     /// How long the lock has been held, or was held until it was lost.
     pub(crate) fn held_for(&self) -> Duration {
-        let lost_at = match self.0.lost_at.load(Ordering::Relaxed) {
-            0 => Time::now(),
-            lost_at => Time::from_nanos(lost_at),
-        };
-        lost_at.saturating_since(self.0.acquired)
+        self.0.lost_at.get().copied().unwrap_or_else(Time::now).saturating_since(self.0.acquired)
     }
 
     /// How long the lock has been known to be lost.
     pub(crate) fn lost_for(&self) -> Duration {
-        match self.0.lost_at.load(Ordering::Relaxed) {
-            0 => Duration::ZERO,
-            lost_at => Time::from_nanos(lost_at).age(),
-        }
+        self.0.lost_at.get().map_or(Duration::ZERO, |lost_at| lost_at.age())
     }
 
     pub(crate) fn lost_error(&self, reason: LostReason) -> LockError {
