@@ -248,7 +248,7 @@ impl Lease {
             _ => LostReason::Expired,
         };
         let is_over = |phase| matches!(phase, Phase::Until(deadline) if deadline <= now);
-        match self.0.state.change(|phase| is_over(phase).then_some(Phase::Lost(reason))) {
+        match self.0.state.change_if(is_over, Phase::Lost(reason)) {
             Ok(_) => {
                 self.announce(reason);
                 Err(reason)
@@ -262,13 +262,16 @@ impl Lease {
     /// Moves the deadline, unless the lease is over by now: a lost lock is never taken up again behind the function's back.
     fn extend(&self, until: Time, now: Time) -> bool {
         let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
-        self.0.state.change(|phase| lasts(phase).then_some(Phase::Until(until))).is_ok()
+        self.0.state.change_if(lasts, Phase::Until(until)).is_ok()
     }
 
     /// Ends the lease since the lock is lost, unless it has ended before. `key` says which one, if there are several.
     pub(crate) fn lose(&self, reason: LostReason, key: usize) {
-        let held = |phase| matches!(phase, Phase::Until(_)).then_some(Phase::Lost(reason));
-        if self.0.state.change(held).is_ok() {
+        self.lose_if(|phase| matches!(phase, Phase::Until(_)), reason, key);
+    }
+
+    fn lose_if(&self, test: impl Fn(Phase) -> bool, reason: LostReason, key: usize) {
+        if self.0.state.change_if(test, Phase::Lost(reason)).is_ok() {
             self.0.lost_key.store(key, Ordering::Relaxed);
             self.announce(reason);
         }
@@ -284,7 +287,7 @@ impl Lease {
         if let Phase::Until(deadline) = self.0.state.phase() {
             self.check_at(deadline, now)?;
         }
-        match self.0.state.change(|phase| matches!(phase, Phase::Until(_)).then_some(Phase::Ended)) {
+        match self.0.state.change_if(|phase| matches!(phase, Phase::Until(_)), Phase::Ended) {
             Ok(Phase::Until(deadline)) => {
                 self.wake_nested();
                 self.wake_stopping();
@@ -297,11 +300,7 @@ impl Lease {
 
     /// The release has shown that the lock was lost before.
     pub(crate) fn was_gone(&self, key: usize) {
-        let ended = |phase| (phase == Phase::Ended).then_some(Phase::Lost(LostReason::Gone));
-        if self.0.state.change(ended).is_ok() {
-            self.0.lost_key.store(key, Ordering::Relaxed);
-            self.announce(LostReason::Gone);
-        }
+        self.lose_if(|phase| phase == Phase::Ended, LostReason::Gone, key);
     }
 
     /// Whether the lock was released before it was lost.

@@ -34,9 +34,9 @@ impl AtomicPhase {
         Phase::decode(self.0.load(Ordering::Acquire))
     }
 
-    /// Moves the phase on by `change`, unless that returns nothing. Returns the phase that was there before.
-    pub(super) fn change(&self, change: impl Fn(Phase) -> Option<Phase>) -> Result<Phase, Phase> {
-        let change = |number| change(Phase::decode(number)).map(Phase::encode);
+    /// Moves on to `next`, if the present phase passes the `test`. Returns the phase that was there before.
+    pub(super) fn change_if(&self, test: impl Fn(Phase) -> bool, next: Phase) -> Result<Phase, Phase> {
+        let change = |number| test(Phase::decode(number)).then_some(next.encode());
         let changed = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, change);
         changed.map(Phase::decode).map_err(Phase::decode)
     }
