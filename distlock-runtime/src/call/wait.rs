@@ -111,7 +111,7 @@ impl Acquiring<'_> {
                 let acquisition = Acquisition::waiting(request.clone());
                 Box::new(StoreWait::new(engine.store.clone(), engine.watchdog.clone(), acquisition, queue))
             });
-            let Some(answer) = self.wait_with_heartbeat(self.deadline, waiting).await? else {
+            let Some(answer) = self.wait_with_heartbeat(self.deadline, waiting.answer()).await? else {
                 return Err(self.give_up(self.last_refusal(queue)));
             };
             // The next caller must not go on with a future that has ended.

@@ -1,7 +1,6 @@
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
 
 use super::LocalQueue;
 use crate::admission::{Admission, Outage};
@@ -9,7 +8,7 @@ use crate::clock::Time;
 use crate::lease::{Parked, Watchdog};
 use crate::options::Terms;
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Lock, Store, StoreError, WaitEvent};
+use crate::store::{Acquired, Boxed, Lock, Store, StoreError, WaitEvent};
 
 /// What came of waiting in the store's queue. Nothing if the store has no queue.
 pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
@@ -17,12 +16,12 @@ pub(crate) type Waited = Option<Result<Acquired, StoreError>>;
 /// Stands for the time of the last request while the store can't know of the caller.
 const NOT_ADMITTED: u64 = 0;
 
-/// A place in the store's queue, as a future that ends with the lock.
+/// A place in the store's queue, with a future that ends with the lock.
 ///
 /// When its caller gives up, the next one of this process can go on with it. If it's dropped, the store gives up the place.
 pub(crate) struct StoreWait {
     // Dropped before the release is sent.
-    waiting: Option<Pin<Box<dyn Future<Output = Waited> + Send>>>,
+    waiting: Option<Boxed<'static, Waited>>,
     acquisition: Acquisition,
     /// When the store was last asked, in nanoseconds.
     asked: Arc<AtomicU64>,
@@ -45,6 +44,15 @@ impl StoreWait {
             asked.clone(),
         ));
         StoreWait { waiting: Some(waiting), acquisition, asked, watchdog }
+    }
+
+    /// Waits for the store's answer.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the place stays, and the next call of this goes on with the wait.
+    pub(crate) async fn answer(&mut self) -> Waited {
+        self.waiting.as_mut()?.await
     }
 
     /// Whether a call that asks for the same lock can go on with this place.
@@ -70,17 +78,6 @@ impl StoreWait {
     /// lock by then. Nothing if that isn't possible.
     pub(super) fn park(&self) -> Option<Parked> {
         self.watchdog.park(&self.acquisition)
-    }
-}
-
-impl Future for StoreWait {
-    type Output = Waited;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Waited> {
-        match &mut self.waiting {
-            Some(waiting) => waiting.as_mut().poll(cx),
-            None => Poll::Ready(None),
-        }
     }
 }
 
