@@ -1,5 +1,4 @@
 use std::collections::HashMap;
-use std::future::pending;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -46,7 +45,7 @@ pub(crate) struct LocalQueue {
     front: Arc<Semaphore>,
     hand_over: Mutex<Option<HandOver>>,
     /// The last result of an idempotent call, once a caller waits for one. The callers get it that wait at that moment.
-    result: OnceLock<watch::Sender<Option<Arc<str>>>>,
+    result: OnceLock<watch::Sender<Arc<str>>>,
     /// Held by the caller that polls the store for a result.
     pub(crate) result_poller: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
@@ -149,22 +148,16 @@ impl LocalQueue {
     /// Gives the result of an idempotent call to all that wait here for one.
     pub(crate) fn publish(&self, result: Arc<str>) {
         if let Some(waiting) = self.result.get() {
-            waiting.send_replace(Some(result));
+            waiting.send_replace(result);
         }
     }
 
     /// Waits for the next result that is published.
-    pub(crate) fn next_result(&self) -> impl Future<Output = Arc<str>> + use<> {
+    pub(crate) async fn next_result(&self) -> Arc<str> {
         let mut result = self.result.get_or_init(watch::Sender::default).subscribe();
-        async move {
-            while result.changed().await.is_ok() {
-                if let Some(result) = result.borrow().clone() {
-                    return result;
-                }
-            }
-            // The queue has ended.
-            pending().await
-        }
+        // This can't fail, because the queue has the sender.
+        let _ = result.changed().await;
+        result.borrow().clone()
     }
 
     /// How many callers wait behind the front.
