@@ -137,12 +137,17 @@ impl LocalQueue {
 
     /// Wakes all waiters, so that they form a new queue. Callers that nobody polls stay behind.
     pub(crate) fn abandon(&self) {
-        let mut queues = self.queues.by_name.lock();
-        if queues.get(&self.name).is_some_and(|known| std::ptr::eq(known.as_ptr(), self)) {
-            queues.remove(&self.name);
-        }
-        drop(queues);
+        self.unregister();
         self.front.close();
+    }
+
+    /// Keeps later callers from joining this queue.
+    fn unregister(&self) {
+        let mut queues = self.queues.by_name.lock();
+        // Somebody may have begun a new one.
+        if let Some(new) = queues.remove(&self.name).filter(|known| !std::ptr::eq(known.as_ptr(), self)) {
+            queues.insert(self.name.clone(), new);
+        }
     }
 
     /// Gives the result of an idempotent call to all that wait here for one.
@@ -223,11 +228,7 @@ impl LocalQueue {
 
 impl Drop for LocalQueue {
     fn drop(&mut self) {
-        let mut queues = self.queues.by_name.lock();
-        // Somebody may have begun a new one.
-        if let Some(new) = queues.remove(&self.name).filter(|queue| queue.strong_count() > 0) {
-            queues.insert(self.name.clone(), new);
-        }
+        self.unregister();
     }
 }
 
