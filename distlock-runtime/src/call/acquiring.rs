@@ -50,7 +50,7 @@ impl<'a> Acquiring<'a> {
     pub(super) fn new(call: ActiveCall, acquisition: &'a Acquisition, wait: Option<Duration>) -> Acquiring<'a> {
         let started = Time::now();
         let deadline = wait.map_or(started, |wait| started.saturating_add(acquisition.request.terms.wait_budget(wait)));
-        let claim = Claim::new(call.engine.clone(), acquisition.clone());
+        let claim = Claim { engine: call.engine.clone(), acquisition: acquisition.clone(), is_unsettled: false };
         Acquiring { claim, call, acquisition, started, deadline, front: None }
     }
 

@@ -48,10 +48,6 @@ impl From<LockError> for NoLock {
 }
 
 impl Claim {
-    pub(super) fn new(engine: Arc<Engine>, acquisition: Acquisition) -> Claim {
-        Claim { engine, acquisition, is_unsettled: false }
-    }
-
     /// Asks the store once. `next_try` is how soon this is repeated if the store refuses.
     ///
     /// If the lock is refused while an earlier call of this process is releasing it in the background, this waits for the release, and asks

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::leftover::{Leftover, Next};
 use super::release::release;
-use super::save::{give_up, renew_unsaved, save};
+use super::save::{TOMBSTONE, renew_unsaved, save};
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::clock::Time;
@@ -73,7 +73,9 @@ impl Releases {
                     }
                     return ControlFlow::Break(());
                 }
-                give_up(store, &acquisition, &error).await;
+                // A tombstone gets one try in place of the refused result. The report says what later calls get.
+                let has_tombstone = save(store, &acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
+                subject.saving_refused(&error, has_tombstone);
                 true
             }
         };

@@ -16,12 +16,6 @@ pub(super) async fn renew_unsaved(store: &dyn Store, acquisition: &Acquisition, 
     renew(store, &acquisition.saving(None).locks(timeout)).await.is_ok() && !error.is_transient()
 }
 
-/// Tries once to save a [`TOMBSTONE`] in place of a result that the store refuses, and reports what later calls get.
-pub(super) async fn give_up(store: &dyn Store, acquisition: &Acquisition, refusal: &StoreError) {
-    let has_tombstone = save(store, acquisition, Some(TOMBSTONE)).await.unwrap_or(false);
-    acquisition.reporter().saving_refused(refusal, has_tombstone);
-}
-
 /// Saves the result of an acquisition, or `text` in its place, under its lock, which stays. Returns whether that was possible. If the lock
 /// isn't held, the key must be free and have no result.
 pub(crate) async fn save(store: &dyn Store, acquisition: &Acquisition, text: Option<&str>) -> Result<bool, StoreError> {

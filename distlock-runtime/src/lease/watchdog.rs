@@ -103,8 +103,7 @@ impl Watchdog {
     }
 
     fn add(&self, acquisition: Acquisition, token: Option<FencingToken>, from: Time, progress: Progress) -> Lease {
-        let deadline = progress.end();
-        let lease = Lease::new(acquisition, token, from, deadline);
+        let lease = Lease::new(acquisition, token, from, progress.end());
         self.shared.add(|schedule| (schedule.watch(lease.clone(), progress), ()));
         lease
     }
