@@ -87,7 +87,7 @@ async fn find(engine: Arc<Engine>, acquisition: &Acquisition) -> Result<LockGuar
     let call = engine.enter()?;
     let request = &acquisition.request;
     if let Some(key) = request.result_key() {
-        if let Some(result) = call.engine.watchdog.unsaved_result(key) {
+        if let Some(result) = call.engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
         if request.keys.len() > 1 {

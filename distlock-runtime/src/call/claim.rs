@@ -67,7 +67,7 @@ impl Claim {
         async move {
             let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
             // This looks before the request is sent: when the refusal comes, the release may have ended.
-            let mut pending = self.engine.watchdog.pending_release(&self.acquisition.request.keys);
+            let mut pending = self.engine.watchdog.pending.find(&self.acquisition.request.keys);
             if self.engine.store.may_overtake()
                 && let Some(last) = pending.take()
             {

@@ -118,7 +118,7 @@ impl<'a> NestedCall<'a> {
     async fn look_for_result(&self, engine: &Engine) -> Result<(), NoLock> {
         let request = self.request;
         let Some(key) = request.result_key() else { return Ok(()) };
-        if let Some(result) = engine.watchdog.unsaved_result(key) {
+        if let Some(result) = engine.watchdog.unsaved.find(key) {
             return Err(NoLock::Done(result));
         }
         loop {

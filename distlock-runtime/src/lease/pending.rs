@@ -14,7 +14,7 @@ use crate::sync::{Mutex, when};
 /// Until such a release has reached the store, the next call of this process may be refused because of its own process. That call waits for the
 /// release, and asks again.
 #[derive(Default)]
-pub(super) struct PendingReleases {
+pub(crate) struct PendingReleases {
     /// For each key its hash and the number of the release. Two keys with one hash cost a needless request, and nothing else.
     under_way: Mutex<BTreeSet<(u64, u64)>>,
     /// The number of the last release. It stays 0 where nobody releases in the background, and then calls look no further.
@@ -37,7 +37,7 @@ impl PendingReleases {
     }
 
     /// Returns the number of the last release, if one of these locks is being released.
-    pub(super) fn find(&self, keys: &Keys) -> Option<u64> {
+    pub(crate) fn find(&self, keys: &Keys) -> Option<u64> {
         let last = self.last.load(Ordering::Relaxed);
         (last > 0 && self.has(keys, last)).then_some(last)
     }

@@ -9,7 +9,7 @@ use crate::token::Token;
 
 /// The results that are still to be saved. A release that is under way owns each of them.
 #[derive(Default)]
-pub(super) struct UnsavedResults(Mutex<Vec<Unsaved>>);
+pub(crate) struct UnsavedResults(Mutex<Vec<Unsaved>>);
 
 struct Unsaved {
     result: Weak<CallResult>,
@@ -30,7 +30,8 @@ impl UnsavedResults {
         }
     }
 
-    pub(super) fn find(&self, key: &Key) -> Option<Arc<str>> {
+    /// The result of a call of this process that isn't saved yet.
+    pub(crate) fn find(&self, key: &Key) -> Option<Arc<str>> {
         self.0
             .lock()
             .iter()

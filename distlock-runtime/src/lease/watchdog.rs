@@ -20,7 +20,6 @@ use super::unsaved::UnsavedResults;
 use super::{Lease, Progress, thread};
 use crate::admission::Admission;
 use crate::clock::Time;
-use crate::key::{Key, Keys};
 use crate::request::{Acquisition, CallResult, Request};
 use crate::store::{Store, StoreError};
 use crate::sync::when;
@@ -35,8 +34,8 @@ pub(crate) struct Watchdog {
     /// The process that has the thread. A fork of it doesn't.
     process: u32,
     runtime: io::Result<Handle>,
-    unsaved: UnsavedResults,
-    pending: Arc<PendingReleases>,
+    pub(crate) unsaved: UnsavedResults,
+    pub(crate) pending: Arc<PendingReleases>,
 }
 
 impl Watchdog {
@@ -153,11 +152,6 @@ impl Watchdog {
         Some(Parked { shared: self.shared.clone(), due })
     }
 
-    /// Returns the number of the last release in the background, if there is one of these locks.
-    pub(crate) fn pending_release(&self, keys: &Keys) -> Option<u64> {
-        self.pending.find(keys)
-    }
-
     /// Waits for the releases of these locks up to the one with the number `last`, for as long as two attempts may take.
     pub(crate) async fn released(&self, request: &Request, last: u64) {
         let time = LONGEST_PARKING.saturating_add(request.terms.command_timeout);
@@ -195,11 +189,6 @@ impl Watchdog {
 
         self.shared.lock().releasing += 1;
         Expected(self.shared.clone())
-    }
-
-    /// The result of a call of this process that isn't saved yet.
-    pub(crate) fn unsaved_result(&self, key: &Key) -> Option<Arc<str>> {
-        self.unsaved.find(key)
     }
 
     /// Ends a shutdown. The process may exit now, and then these results are lost.
