@@ -198,8 +198,7 @@ impl Lease {
     ///
     /// You can drop the future and call this again. It reports a loss that happened meanwhile.
     pub async fn lost(&self) -> LostReason {
-        let losses: Vec<_> = self.roots().into_iter().map(|root| Box::pin(root.own_loss())).collect();
-        select_all(losses).await.0
+        select_all(self.roots().into_iter().map(|root| Box::pin(root.own_loss()))).await.0
     }
 
     async fn own_loss(&self) -> LostReason {

@@ -53,16 +53,18 @@ pub(crate) async fn acquire_guard(engine: Arc<Engine>, acquisition: Acquisition)
         None => find(engine, &acquisition).await,
     };
     end(search, &found);
-    let found = found.inspect(|guard| guard.engine().watchdog.hold_at_least(guard.lease()));
-    let found = if makes_a_holder { found.map(LockGuard::counted) } else { found };
-    found.map_err(|why| match why {
-        NoLock::Failed(error) => error,
+    match found {
+        Ok(guard) => {
+            guard.engine().watchdog.hold_at_least(guard.lease());
+            Ok(if makes_a_holder { guard.counted() } else { guard })
+        }
+        Err(NoLock::Failed(error)) => Err(error),
         // A guard can't be answered by a result, so it never asks for one.
-        NoLock::Done(_) => LockError::store(
+        Err(NoLock::Done(_)) => Err(LockError::store(
             "acquire a lock",
             StoreError::permanent("the store returned a saved result, for which nobody has asked"),
-        ),
-    })
+        )),
+    }
 }
 
 fn end(search: Search<'_>, found: &Result<LockGuard, NoLock>) {

@@ -149,13 +149,10 @@ impl LockGuard {
     ///
     /// If the future is dropped, distlock frees the lock in the background.
     pub async fn release(mut self) -> Result<(), LockError> {
-        match self.free(Release::Confirmed).await {
-            Ok(()) => Ok(()),
-            Err(NotReleased::Lost(reason)) => Err(self.lease.lost_error(reason)),
-            Err(NotReleased::Failed(source)) => {
-                Err(LockError::store(format!("release lock `{}`", self.lease.key()), source))
-            }
-        }
+        self.free(Release::Confirmed).await.map_err(|why| match why {
+            NotReleased::Lost(reason) => self.lease.lost_error(reason),
+            NotReleased::Failed(source) => LockError::store(format!("release lock `{}`", self.lease.key()), source),
+        })
     }
 
     /// Releases the lock. What this leaves undone is done when the guard is dropped.

@@ -149,9 +149,8 @@ impl Schedule {
 
     /// When there is something to do next.
     pub(super) fn next(&self) -> Time {
-        let lease = self.leases.first_key_value().map(|((at, _), _)| *at);
-        let leftover = self.leftovers.first_key_value().map(|((at, _), _)| *at);
-        lease.into_iter().chain(leftover).min().unwrap_or(Time::FAR_FUTURE)
+        let firsts = self.leases.keys().next().into_iter().chain(self.leftovers.keys().next());
+        firsts.min().map_or(Time::FAR_FUTURE, |(at, _)| *at)
     }
 
     pub(super) fn has_urgent_leftovers(&self) -> bool {
