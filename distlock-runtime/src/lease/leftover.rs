@@ -39,14 +39,14 @@ pub(super) struct Leftover {
 }
 
 /// How many answers in a row were of the last one's kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Streak {
     Unanswered(u32),
     Unsettled(u32),
 }
 
 /// What follows on an answer.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(PartialEq)]
 pub(super) enum Next {
     Done,
     At(Time),

@@ -4,7 +4,7 @@ use crate::LostReason;
 use crate::clock::Time;
 
 /// What has become of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Phase {
     /// The lock is held until this time, unless the lease is extended.
     Until(Time),
@@ -15,7 +15,6 @@ pub(super) enum Phase {
 
 /// A [`Phase`] in one number, so that a lease is judged, extended and ended in one atomic step: a time in nanoseconds, or one of the
 /// marks below. The clock starts with the machine, so no real time is as small as a mark.
-#[derive(Debug)]
 pub(super) struct AtomicPhase(AtomicU64);
 
 const GONE: u64 = 1;

@@ -8,7 +8,6 @@ use crate::store::{Lock, Released, Store, StoreError};
 use crate::sync::Mutex;
 
 /// What came of releasing all locks of one acquisition.
-#[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) released: Released,
     /// Which lock wasn't held any more, if one wasn't.

@@ -22,7 +22,7 @@ pub(crate) fn deadline(sent: Time, ttl: Duration) -> Time {
 const MAX_HEAD_START: Duration = Duration::from_millis(500);
 
 /// What the server said to a renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Answer {
     /// The lease was extended.
     Extended,
@@ -42,7 +42,7 @@ pub(super) enum Duty {
 }
 
 /// How far a held lock has come.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct Progress {
     ttl: Duration,
     deadline: Time,
