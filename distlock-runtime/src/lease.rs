@@ -40,7 +40,9 @@ pub(crate) use self::timing::{Progress, deadline};
 pub(crate) use self::watchdog::{Parked, Watchdog};
 pub(crate) use self::weak::WeakLease;
 use crate::clock::Time;
+use crate::events::Reporter;
 use crate::key::Key;
+use crate::options::Terms;
 use crate::request::{Acquisition, Request};
 use crate::sync::{Mutex, MutexGuard, when};
 use crate::{FencingToken, LockError, LostReason, events};
@@ -164,7 +166,7 @@ impl Lease {
     /// A call inside a locked function reuses the lock of the outer call, and also its token. All keys of one call have the same token.
     /// A nested call that adds keys gets a higher one, and from then on this method returns that for the outer call, too.
     pub fn fencing_token(&self) -> Option<FencingToken> {
-        self.any_fencing_token().filter(|_| self.request().terms.fencing_token)
+        self.any_fencing_token().filter(|_| self.terms().fencing_token)
     }
 
     /// Returns the time until the lease ends, if no renewal succeeds. It is zero if the lock was lost or released.
@@ -218,6 +220,14 @@ impl Lease {
         &self.0.acquisition.request
     }
 
+    pub(crate) fn terms(&self) -> &Terms {
+        &self.request().terms
+    }
+
+    pub(crate) fn reporter(&self) -> Reporter<'_> {
+        self.0.acquisition.reporter()
+    }
+
     pub(crate) fn acquisition(&self) -> &Acquisition {
         &self.0.acquisition
     }
@@ -242,7 +252,7 @@ impl Lease {
             return Ok(());
         }
         // Unless the watchdog has extended it in this very moment, it is over.
-        let reason = match self.request().terms.max_hold {
+        let reason = match self.terms().max_hold {
             Some(max_hold) if self.0.acquired.saturating_add(max_hold) <= now => LostReason::HeldTooLong,
             _ => LostReason::Expired,
         };
@@ -310,7 +320,7 @@ impl Lease {
     fn announce(&self, reason: LostReason) {
         self.0.lost_at.get_or_init(Time::now);
         // Log first: the caller may exit the process as soon as it wakes. If the log panics, the caller must still wake.
-        let (reporter, leads) = (self.acquisition().reporter(), self.request().terms.leads);
+        let (reporter, leads) = (self.reporter(), self.terms().leads);
         let _ = events::contained(|| match reason {
             LostReason::Shutdown if leads => reporter.leader_stopped(self.held_for()),
             _ => reporter.lost(reason, self.held_for()),

@@ -12,7 +12,7 @@ use crate::{FencingToken, LockError, LostReason};
 pub(super) async fn issue(engine: &Engine, lease: &Lease, until: Time) -> Result<FencingToken, LockError> {
     let mut issued = Vec::new();
     for root in lease.roots() {
-        let locks = root.acquisition().locks(root.request().terms.command_timeout);
+        let locks = root.acquisition().locks(root.terms().command_timeout);
         for (index, lock) in locks.iter().enumerate() {
             let held = HeldLock { root, index, lock: Lock { fenced: true, ..*lock } };
             issued.push((held.next_token(engine, until).await?, held));

@@ -82,7 +82,7 @@ impl LockGuard {
     pub(super) fn reported(mut self) -> Result<LockGuard, LockError> {
         self.is_reported = true;
         // The application's log may panic. Then this guard releases the lock.
-        self.lease.acquisition().reporter().acquired(self.lease.any_fencing_token());
+        self.lease.reporter().acquired(self.lease.any_fencing_token());
         self.call.engine.ensure_open()?;
         Ok(self)
     }
@@ -134,7 +134,7 @@ impl LockGuard {
     /// Returns the length of the lease. This is the `ttl` of the request, or else that of the lock manager. If the request sets
     /// only a `max_hold` that is shorter, that counts.
     pub fn ttl(&self) -> Duration {
-        self.lease.request().terms.ttl
+        self.lease.terms().ttl
     }
 
     /// Frees the lock, and waits until the store has confirmed it. This takes no longer than the command timeout, and no longer than
@@ -217,7 +217,7 @@ impl LockGuard {
             return;
         }
         // As with a release, the caller doesn't wait out an outage. The watchdog goes on saving.
-        let _ = engine.until(Time::after(self.lease.request().terms.command_timeout), saving).await;
+        let _ = engine.until(Time::after(self.lease.terms().command_timeout), saving).await;
         if let (Some((front, _)), true) = (&self.front, self.lease.is_held()) {
             front.queue().publish(result.text.clone());
         }
@@ -290,7 +290,7 @@ impl LockGuard {
 
     /// Without an answer, the call still ends before others can have the lock.
     fn release_timeout(&self, remaining: Duration) -> Duration {
-        self.lease.request().terms.command_timeout.min(remaining.mul_f64(0.9))
+        self.lease.terms().command_timeout.min(remaining.mul_f64(0.9))
     }
 
     async fn send_release(&mut self, timeout: Duration) -> Result<Outcome, StoreError> {
@@ -313,7 +313,7 @@ impl LockGuard {
     /// Leaves the lock to the next caller of this process, if one waits and may have it. `progress` is how far the lease has come, and
     /// `remaining` is how long it lasts.
     fn pass_on(&mut self, progress: Option<Progress>, remaining: Duration) -> bool {
-        let terms = &self.lease.request().terms;
+        let terms = self.lease.terms();
         let (Some((front, hand_overs)), Some(progress)) = (&self.front, progress) else { return false };
         // An idempotent call leaves its result, if it has one. An open transaction keeps other callers from the lock only in the store.
         let stays_here = terms.idempotent.is_none() && !self.lease.is_held_in_transaction();
@@ -328,7 +328,7 @@ impl LockGuard {
             front.leave(HandOver::Lock(passed));
         }
         self.is_released = true;
-        self.lease.acquisition().reporter().passed_on();
+        self.lease.reporter().passed_on();
         true
     }
 
@@ -369,7 +369,7 @@ impl Drop for LockGuard {
             }
         }
         if self.is_reported {
-            self.lease.acquisition().reporter().ended(|| self.lease.held_for());
+            self.lease.reporter().ended(|| self.lease.held_for());
         }
     }
 }

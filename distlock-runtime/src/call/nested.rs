@@ -100,7 +100,7 @@ impl<'a> NestedCall<'a> {
         if request.terms.fencing_token && lease.any_fencing_token().is_none() {
             lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
-        lease.acquisition().reporter().nested();
+        lease.reporter().nested();
         Ok(LockGuard::nested(engine.enter_again(), lease, self.locks, added))
     }
 
@@ -137,7 +137,7 @@ impl<'a> NestedCall<'a> {
 
 /// Fails if a call can't use the lease that holds `key`. It doesn't wait for the lock then: the caller would wait for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
-    let suits = match (outer.request().terms.mode, request.terms.mode) {
+    let suits = match (outer.terms().mode, request.terms.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
         // Others may hold theirs already, so a nested call can't ask for fewer of them.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,

@@ -148,10 +148,10 @@ impl Renewals {
         };
         let now = Time::now();
         let first = self.end(renewal, verdict, now);
-        let (lease, subject) = (&renewal.lease, renewal.lease.acquisition().reporter());
+        let (lease, subject) = (&renewal.lease, renewal.lease.reporter());
         match answer {
             // The call may have handed the lock over while this renewal was in flight.
-            Ok(Renewed::Lost) if lease.has_ended() && lease.request().terms.wait.is_some() => {
+            Ok(Renewed::Lost) if lease.has_ended() && lease.terms().wait.is_some() => {
                 self.shared.lose(lease.token(), reason);
             }
             // Another lock of the lease may have had its answer before.

@@ -109,7 +109,7 @@ impl Watchdog {
 
     /// Keeps a lease from being released until its `min_hold` has passed, counted from now.
     pub(crate) fn hold_at_least(&self, lease: &Lease) {
-        let (Some(min_hold), Ok(runtime)) = (lease.request().terms.min_hold, &self.runtime) else { return };
+        let (Some(min_hold), Ok(runtime)) = (lease.terms().min_hold, &self.runtime) else { return };
         let retention = lease.retain();
         task::spawn_on(runtime, async move {
             tokio::time::sleep(min_hold).await;

@@ -51,7 +51,7 @@ impl Attempt {
         let attempt = Arc::new(Attempt {
             lease: lease.clone(),
             slot: Slot::of(guard.engine().clone(), request),
-            mark: OwnMark::new(request, token, root.request().terms.ttl),
+            mark: OwnMark::new(request, token, root.terms().ttl),
             phase: Mutex::new(Phase::Unmarked),
             found: Mutex::default(),
             refusal: Mutex::default(),
@@ -112,7 +112,7 @@ impl Attempt {
 
     pub(super) fn report(&self, outcome: &'static str, text: &str) {
         // The caller may be unwinding, and a second panic would abort the process.
-        let _ = events::contained(|| self.lease.acquisition().reporter().doubt(outcome, text));
+        let _ = events::contained(|| self.lease.reporter().doubt(outcome, text));
     }
 
     /// Clears the mark if the attempt had no effect or its result is saved. Otherwise it notes the end, from which `settle` counts.
@@ -191,7 +191,7 @@ impl Mark for Attempt {
                 {
                     return;
                 }
-                pause = self.lease.root_of(self.lease.request().keys.given_first()).request().terms.ttl / 3;
+                pause = self.lease.root_of(self.lease.request().keys.given_first()).terms().ttl / 3;
             }
         });
     }
@@ -205,7 +205,7 @@ impl Mark for Attempt {
     }
 
     fn body_ended(&self, has_result: bool) {
-        let expires_first = Some(self.mark.keep) == self.lease.request().terms.idempotent;
+        let expires_first = Some(self.mark.keep) == self.lease.terms().idempotent;
         match (self.phase(), has_result) {
             (Phase::Running, true) => {
                 self.enter(if expires_first { Phase::Closed } else { Phase::Ended });

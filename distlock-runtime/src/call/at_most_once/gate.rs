@@ -161,7 +161,7 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        attempt.lease.acquisition().reporter().failed(&source);
+        attempt.lease.reporter().failed(&source);
         let until = deadline(attempt).max(start.saturating_add(slot.timeout()));
         if !source.is_transient() || Time::now() >= until {
             let operation = format!("mark the start of `{}`", attempt.lease.key());

@@ -28,7 +28,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     };
     let error = error.map(|why| OneLine(&why).to_string());
     if let Some(why) = &error {
-        lease.acquisition().reporter().result_unusable(why);
+        lease.reporter().result_unusable(why);
     }
     let mut record = Vec::with_capacity(256 + result.as_ref().map_or(0, |json| json.get().len()));
     member(&mut record, "error", error);
