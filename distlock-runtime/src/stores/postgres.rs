@@ -25,17 +25,34 @@ mod url;
 
 use std::sync::Arc;
 
+use tokio::sync::Notify;
+
 use self::checks::Checks;
 pub(crate) use self::errors::explain;
 pub use self::migrate::migration;
-use self::store::PostgresStore;
+use self::pools::Pools;
+use self::queries::Queries;
 use self::target::Target;
 use self::url::Parameters;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
 use super::config::StoreConfig;
+use super::notes::Notes;
+use super::wait::waiters::Waiters;
 use crate::LockError;
 use crate::error::invalid;
 use crate::store::Store;
+
+/// Keeps locks in PostgreSQL.
+struct PostgresStore {
+    pools: Arc<Pools>,
+    queries: Queries,
+    schema: Arc<str>,
+    waiters: Waiters,
+    checks: Checks,
+    cleaning_is_due: Notify,
+    /// The locks for which a request had no answer, so that it may still be on its way.
+    in_doubt: Notes<()>,
+}
 
 /// Makes a store. Nothing is sent before the store is used. The builder's settings come before those of the URL.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
@@ -55,10 +72,15 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     if schema.is_empty() || schema.len() > 63 || is_odd {
         return Err(invalid("schema", "it must have from 1 to 63 bytes, and no `$$`"));
     }
-    Ok(Arc::new(PostgresStore::new(
-        Target::new(&parameters, config)?,
-        schema,
-        pool_size,
-        Checks::new(chosen.is_none()),
-    )))
+    let waiters = Waiters::default();
+    let target = Target::new(&parameters, config, waiters.wakeups.clone())?;
+    Ok(Arc::new(PostgresStore {
+        pools: Arc::new(Pools::new(target, pool_size)),
+        queries: Queries::new(schema),
+        schema: schema.into(),
+        waiters,
+        checks: Checks::new(chosen.is_none()),
+        cleaning_is_due: Notify::new(),
+        in_doubt: Notes::new(),
+    }))
 }

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -11,19 +10,18 @@ use tracing::info;
 use super::errors::is_connection_limit;
 use super::pools::{Pools, Purpose};
 use crate::store::StoreError;
-use crate::stores::wait::wakeups::Wakeups;
 
 /// After how many seconds the connection is tested again.
 const TEST: u32 = 30;
 
 /// Listens until that fails. Returns why.
-pub(super) async fn subscribe(pools: &Pools, wakeups: &Arc<Wakeups>) -> StoreError {
-    let Err(error) = listen(pools, wakeups).await;
+pub(super) async fn subscribe(pools: &Pools) -> StoreError {
+    let Err(error) = listen(pools).await;
     // After a permanent error, the next attempt comes much later.
     if is_connection_limit(&error) { StoreError::permanent(error.to_string()) } else { error }
 }
 
-async fn listen(pools: &Pools, wakeups: &Arc<Wakeups>) -> Result<Infallible, StoreError> {
+async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
     // Renewals get their connection first.
     if !pools.get(Purpose::Other).await?.is_direct() {
         // A pooler would give the messages to other clients, who don't expect them.
@@ -31,10 +29,10 @@ async fn listen(pools: &Pools, wakeups: &Arc<Wakeups>) -> Result<Infallible, Sto
         return pending().await;
     }
     let mut evicted = pools.evict_listener.subscribe();
-    let connection = pools.target.connect(wakeups).await?;
+    let connection = pools.target.connect().await?;
     loop {
         connection.run("LISTEN distlock", pools.target.connect_timeout).await?;
-        wakeups.subscribed();
+        pools.target.wakeups.subscribed();
         for _ in 0..TEST {
             if timeout(Duration::from_secs(1), evicted.changed()).await.is_ok() {
                 return Err(StoreError::permanent("the server's connection limit leaves none for notifications"));

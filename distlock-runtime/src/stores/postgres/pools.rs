@@ -19,7 +19,6 @@ use super::target::Target;
 use crate::store::StoreError;
 use crate::stores::net::link::Task;
 use crate::stores::net::reconnect;
-use crate::stores::wait::wakeups::Wakeups;
 use crate::sync::RwLock;
 use crate::task;
 
@@ -38,7 +37,6 @@ const CLOSING: Duration = Duration::from_millis(20);
 pub(super) struct Pools {
     pub(super) target: Arc<Target>,
     pub(super) size: usize,
-    wakeups: Arc<Wakeups>,
     by_runtime: RwLock<Vec<OfRuntime>>,
     /// The listener for notifications subscribes to this. Waiters can do without it.
     pub(super) evict_listener: watch::Sender<()>,
@@ -59,11 +57,10 @@ pub(super) enum Purpose {
 }
 
 impl Pools {
-    pub(super) fn new(target: Target, size: usize, wakeups: Arc<Wakeups>) -> Pools {
+    pub(super) fn new(target: Target, size: usize) -> Pools {
         Pools {
             target: Arc::new(target),
             size,
-            wakeups,
             by_runtime: RwLock::default(),
             evict_listener: watch::Sender::default(),
         }
@@ -202,10 +199,10 @@ impl Pools {
         pool: &Arc<Pool>,
         slot: OwnedSemaphorePermit,
     ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>, StoreError> {
-        let (target, wakeups) = (self.target.clone(), self.wakeups.clone());
+        let target = self.target.clone();
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
-            match target.connect(&wakeups).await {
+            match target.connect().await {
                 Ok(connection) => {
                     Ok(pool.lend(Arc::new(Open { connection, _counted: [counted, pool.established.count()] }), slot))
                 }

@@ -10,19 +10,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join4;
 use serde_json::{Value, json};
-use tokio::sync::Notify;
 use tokio_postgres::Row;
 
 use super::answers::{Answered, column};
 use super::batch::MOST_MEMBERS;
-use super::checks::Checks;
 use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
-use super::pools::{Pools, Purpose};
-use super::queries::{Queries, Query, Values};
-use super::target::Target;
-use super::{cleaning, owner};
+use super::pools::Purpose;
+use super::queries::{Query, Values};
+use super::{PostgresStore, cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged, pages,
@@ -30,38 +27,13 @@ use crate::store::{
 use crate::stores::notes::Notes;
 use crate::stores::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::stores::wait::pace::waiter_timeout;
-use crate::stores::wait::waiters::{Reply, Waiters};
+use crate::stores::wait::waiters::Reply;
 use crate::{FencingToken, task};
 
 /// A caller that tries again after a pause reserves a lock for at most this time, and a quarter of a second for its request.
 const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
-/// Keeps locks in PostgreSQL.
-pub(super) struct PostgresStore {
-    pools: Arc<Pools>,
-    queries: Queries,
-    schema: Arc<str>,
-    waiters: Waiters,
-    checks: Checks,
-    cleaning_is_due: Notify,
-    /// The locks for which a request had no answer, so that it may still be on its way.
-    in_doubt: Notes<()>,
-}
-
 impl PostgresStore {
-    pub(super) fn new(target: Target, schema: &str, pool_size: usize, checks: Checks) -> PostgresStore {
-        let waiters = Waiters::default();
-        PostgresStore {
-            pools: Arc::new(Pools::new(target, pool_size, waiters.wakeups.clone())),
-            queries: Queries::new(schema),
-            schema: schema.into(),
-            waiters,
-            checks,
-            cleaning_is_due: Notify::new(),
-            in_doubt: Notes::new(),
-        }
-    }
-
     async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Result<Vec<Row>, StoreError> {
         self.pools.query(Purpose::Other, query, values, time).await
     }
@@ -351,8 +323,7 @@ impl Store for PostgresStore {
     }
 
     fn run_in_background(&self, _: Lost) -> Boxed<'_, ()> {
-        let wakeups = &self.waiters.wakeups;
-        let subscription = wakeups.keep(|| subscribe(&self.pools, wakeups));
+        let subscription = self.waiters.wakeups.keep(|| subscribe(&self.pools));
         let cleaning = cleaning::run(&self.pools, &self.schema, &self.cleaning_is_due);
         Box::pin(
             join4(subscription, self.waiters.send_heartbeats(self), cleaning, self.pools.stay_connected()).map(drop),

@@ -33,6 +33,8 @@ pub(super) struct Target {
     pub(super) tls: Tls,
     pub(super) connect_timeout: Duration,
     health: Arc<Health>,
+    /// The callers that notifications wake.
+    pub(super) wakeups: Arc<Wakeups>,
 }
 
 pub(super) struct Host {
@@ -46,7 +48,11 @@ pub(super) struct Host {
 }
 
 impl Target {
-    pub(super) fn new(parameters: &Parameters, settings: &StoreConfig) -> Result<Target, LockError> {
+    pub(super) fn new(
+        parameters: &Parameters,
+        settings: &StoreConfig,
+        wakeups: Arc<Wakeups>,
+    ) -> Result<Target, LockError> {
         let seconds = parameters.get("connect_timeout").map_or(Ok(0), |text| text.trim().parse::<i64>());
         let seconds = seconds.map_err(|_| bad("connect_timeout", "a number of seconds"))?;
         // For libpq, zero means no limit. A connection that hangs would then block its pool.
@@ -62,6 +68,7 @@ impl Target {
             tls,
             connect_timeout,
             health: Arc::default(),
+            wakeups,
         })
     }
 
@@ -71,7 +78,7 @@ impl Target {
     }
 
     /// Opens a connection. It wakes those callers that a notification names.
-    pub(super) async fn connect(&self, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
+    pub(super) async fn connect(&self) -> Result<Connection, StoreError> {
         let mut config = self.config.clone();
         if let Some(Credentials { user, password }) = self.credentials.fetch(self.connect_timeout).await? {
             user.map(|user| config.user(user));
@@ -81,7 +88,7 @@ impl Target {
             self.hosts.iter().collect(),
             self.connect_timeout,
             |_| false,
-            |host| self.connect_to(&config, host, wakeups),
+            |host| self.connect_to(&config, host),
         );
         let late = || {
             let (address, time) = (self.address(), self.connect_timeout);
@@ -90,7 +97,7 @@ impl Target {
         handshake(self.connect_timeout, attempts).await.ok_or_else(late)?.map_err(StoreError::of_all)
     }
 
-    async fn connect_to(&self, config: &Config, host: &Host, wakeups: &Arc<Wakeups>) -> Result<Connection, StoreError> {
+    async fn connect_to(&self, config: &Config, host: &Host) -> Result<Connection, StoreError> {
         let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
         #[cfg(unix)]
         if host.address.starts_with('/') {
@@ -100,9 +107,9 @@ impl Target {
             // As for libpq, `sslmode` doesn't apply to a Unix socket.
             let mut config = config.clone();
             config.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
-            return self.log_in(stream, &config, host, wakeups).await;
+            return self.log_in(stream, &config, host).await;
         }
-        let greet = |stream| self.log_in(stream, config, host, wakeups);
+        let greet = |stream| self.log_in(stream, config, host);
         dial((host.address.as_str(), host.port), self.connect_timeout, failed, greet).await.map_err(StoreError::of_all)
     }
 
@@ -111,7 +118,6 @@ impl Target {
         stream: S,
         config: &Config,
         host: &Host,
-        wakeups: &Arc<Wakeups>,
     ) -> Result<Connection, StoreError> {
         let address = host.label.as_str();
         let tls = self.tls.config().map_err(|error| StoreError::permanent(error.to_string()))?;
@@ -120,7 +126,7 @@ impl Target {
             .map_err(|error| StoreError::permanent(format!("{address}: {error}")))?;
         let (client, mut connection) =
             config.connect_raw(stream, tls).await.map_err(|error| explain_connect(error, config, address))?;
-        let notified = wakeups.clone();
+        let notified = self.wakeups.clone();
         let driver = tokio::spawn(poll_fn(move |cx| {
             while let Some(Ok(message)) = ready!(connection.poll_message(cx)) {
                 if let AsyncMessage::Notification(notification) = message {
@@ -131,7 +137,7 @@ impl Target {
         }));
         let connection = Connection::open(client, driver.abort_handle(), address, self.health.clone()).await?;
         if !connection.is_direct() {
-            wakeups.never_come();
+            self.wakeups.never_come();
         }
         Ok(connection)
     }

@@ -1,5 +1,7 @@
 //! These only parse, and connect to nothing.
 
+use std::sync::Arc;
+
 use tokio_postgres::config::SslMode;
 
 use super::Parameters;
@@ -14,7 +16,7 @@ fn read(line: &str) -> Result<Target, String> {
     let variable =
         |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()));
     Parameters::read(url, variable)
-        .and_then(|parameters| Target::new(&parameters, &StoreConfig::default()))
+        .and_then(|parameters| Target::new(&parameters, &StoreConfig::default(), Arc::default()))
         .map_err(|error| error.to_string())
 }
 
