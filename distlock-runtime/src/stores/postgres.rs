@@ -13,7 +13,6 @@ mod owner;
 mod group_commit;
 mod pools;
 mod pool;
-mod renewals;
 mod batch;
 mod target;
 mod connection;

@@ -5,19 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::batch::Batches;
 use super::connection::Connection;
-use super::renewals::Renewals;
 use crate::clock::Time;
 use crate::gauge::{Counted, Gauge};
+use crate::store::{OwnedLock, Renewed, StoreError};
 use crate::stores::downloads::Downloads;
 use crate::sync::Mutex;
 
 /// After this time, an idle connection is closed, unless it is the pool's last.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What came of the renewal of each lock, in their order, unless the whole statement has failed.
+pub(super) type Outcomes = Result<Vec<Result<Renewed, StoreError>>, StoreError>;
 
 pub(super) struct Pool {
     /// Whoever uses or opens a connection has a slot.
@@ -32,7 +35,9 @@ pub(super) struct Pool {
     pub(super) returned: Notify,
     pub(super) batches: Batches,
     pub(super) downloads: Downloads,
-    pub(super) renewals: Renewals,
+    /// The renewals that wait for a connection.
+    pub(super) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Outcomes>)>>,
+    pub(super) renewals_in_flight: Gauge,
     /// Until when the pool doesn't grow, in nanoseconds.
     backoff: AtomicU64,
     owes_one: AtomicBool,
@@ -68,7 +73,8 @@ impl Pool {
             returned: Notify::new(),
             batches: Batches::default(),
             downloads: Downloads::default(),
-            renewals: Renewals::default(),
+            renewals: Mutex::default(),
+            renewals_in_flight: Gauge::default(),
             backoff: 0.into(),
             owes_one: false.into(),
             idle: Mutex::default(),

@@ -88,8 +88,7 @@ impl PostgresStore {
 
     async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<Reply, StoreError> {
         let Some(lock) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
-        let keys: Vec<&str> = locks.iter().map(|lock| lock.key).collect();
-        let tokens: Vec<&str> = locks.iter().map(|lock| lock.token).collect();
+        let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
         let patience =
             if waits { waiter_timeout(lock) } else { lock.next_try.unwrap_or_default().min(LONGEST_RESERVATION) };
@@ -154,7 +153,7 @@ impl PostgresStore {
 
 impl SendHeartbeats for PostgresStore {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
-        let (keys, tokens): (Vec<_>, Vec<_>) = locks.iter().map(|lock| (lock.key, lock.token)).unzip();
+        let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
         let Some(first) = locks.first() else { return Ok(Refusals::new()) };
         let (keep, mut refusals) = (millis(waiter_timeout(first) + extra), HashMap::new());
@@ -186,6 +185,10 @@ impl Drop for Request<'_> {
     fn drop(&mut self) {
         self.is_in_doubt();
     }
+}
+
+fn keys_and_tokens<'a>(locks: impl IntoIterator<Item = &'a Lock<'a>>) -> (Vec<&'a str>, Vec<&'a str>) {
+    locks.into_iter().map(|lock| (lock.key, lock.token)).unzip()
 }
 
 /// How the server knows a mode.

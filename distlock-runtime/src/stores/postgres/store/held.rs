@@ -1,4 +1,6 @@
 //! Renewals and releases.
+//!
+//! Renewals that wait for a connection share one statement. On a slow server, more would come due than the connections can serve.
 
 use std::collections::HashSet;
 use std::slice::from_ref;
@@ -6,15 +8,18 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join, join_all, select};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{PostgresStore, millis};
-use crate::store::{Answer, Lock, Released, Renewed, Save, StoreError, is_mark};
+use super::{PostgresStore, keys_and_tokens, millis};
+use crate::options::COMMAND_TIMEOUT;
+use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError, is_mark};
 use crate::stores::postgres::answers::column;
 use crate::stores::postgres::errors::is_lock_timeout;
+use crate::stores::postgres::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
+use crate::stores::postgres::pool::{Outcomes, Pool, Pooled};
 use crate::stores::postgres::pools::Purpose;
 use crate::stores::postgres::queries::Values;
-use crate::stores::postgres::renewals::{Outcomes, Renewal};
 
 impl PostgresStore {
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
@@ -33,16 +38,16 @@ impl PostgresStore {
     async fn renew_together(&self, mut locks: Vec<(usize, &Lock<'_>)>, answer: Answer<'_, Renewed>) {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
         let renewing = async {
-            let mut renewed = self.renew_with_others(renewal(&locks), time).await;
+            let mut renewed = self.renew_with_others(&locks, time).await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
-                renewed = self.renew_alone(renewal(&locks), time).await;
+                renewed = self.renew_alone(&locks, time).await;
             }
             loop {
                 let error = match renewed {
                     Err(error) if is_lock_timeout(&error) => error,
                     renewed => return renewed,
                 };
-                let (keys, tokens) = keys_and_tokens(&locks);
+                let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
                 let blocked =
                     self.pools.query(Purpose::Renewal, &self.queries.blocked, &[&keys, &tokens], time).await?;
                 let (blocked, mut places) = (HashSet::<i64>::from_iter(column(&blocked)?), 1..);
@@ -53,7 +58,7 @@ impl PostgresStore {
                 {
                     answer(index, Err(error.clone()));
                 }
-                renewed = self.renew_alone(renewal(&locks), time).await;
+                renewed = self.renew_alone(&locks, time).await;
             }
         };
         match within(time, renewing).await {
@@ -63,22 +68,67 @@ impl PostgresStore {
     }
 
     /// Whoever gets a connection first sends all renewals that wait.
-    async fn renew_with_others(&self, renewal: Renewal, time: Duration) -> Outcomes {
+    async fn renew_with_others(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Outcomes {
         let pool = self.pools.pool()?;
-        let mut answer = pool.renewals.join(renewal);
+        let (sender, mut answer) = oneshot::channel();
+        let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
+        pool.renewals.lock().retain(|(_, answer)| !answer.is_closed());
+        pool.renewals.lock().push((owned, sender));
         let answered = match select(&mut answer, Box::pin(self.pools.get(Purpose::Renewal))).await {
             Either::Left((answered, _)) => answered,
             Either::Right((connection, _)) => {
-                pool.renewals.send_waiting(&*connection?, &self.queries.renew, time).await;
+                self.send_waiting(&pool, &connection?, time).await;
                 answer.await
             }
         };
         answered.unwrap_or_else(|_| Err(StoreError::interrupted("the renewal that took this one along has ended")))
     }
 
-    async fn renew_alone(&self, renewal: Renewal, time: Duration) -> Outcomes {
-        let connection = self.pools.get(Purpose::Renewal).await?;
-        self.pools.pool()?.renewals.send(&connection, &self.queries.renew, renewal, time).await
+    async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
+        let mut waiting = std::mem::take(&mut *pool.renewals.lock());
+        waiting.retain(|(_, answer)| !answer.is_closed());
+        if waiting.is_empty() {
+            return;
+        }
+        let all: Vec<_> = waiting.iter().flat_map(|(locks, _)| locks).map(OwnedLock::get).collect();
+        let mut outcomes = self.send_renewals(connection, &all, time).await.map(Vec::into_iter);
+        for (locks, answer) in waiting {
+            drop(
+                answer
+                    .send(outcomes.as_mut().map(|all| all.take(locks.len()).collect()).map_err(|error| error.clone())),
+            );
+        }
+    }
+
+    async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Outcomes {
+        let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
+        self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time).await
+    }
+
+    async fn send_renewals(&self, connection: &Pooled, locks: &[Lock<'_>], mut time: Duration) -> Outcomes {
+        let in_flight = &self.pools.pool()?.renewals_in_flight;
+        let _counted = in_flight.count();
+        if in_flight.get() > 1 {
+            // If all connections are dead, one has to be given up in time, for the ping that finds out.
+            time = (time / 2).min(COMMAND_TIMEOUT);
+        }
+        let (keys, tokens) = keys_and_tokens(locks);
+        let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
+        let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
+        let limits = Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT };
+        let rows = connection.ask(&self.queries.renew, &[&keys, &tokens, &ttls, &has_shared_locks], limits).await?;
+        // The places of the renewed locks, counted from 1, and the negative places of the revoked ones.
+        let places = HashSet::<i64>::from_iter(column(&rows)?);
+        let outcome = |place: i64| {
+            if places.contains(&place) {
+                Ok(Renewed::Extended)
+            } else if places.contains(&-place) {
+                Err(StoreError::revoked())
+            } else {
+                Ok(Renewed::Lost)
+            }
+        };
+        Ok((1..).take(locks.len()).map(outcome).collect())
     }
 
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
@@ -126,24 +176,11 @@ impl PostgresStore {
             let rows = self.pools.query_once(query, values, member, time).await?;
             return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
         }
-        let (keys, tokens) = keys_and_tokens(locks);
+        let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &in_doubt];
         let rows = self.pools.query_once(&self.queries.release_several, values, Value::default, time).await?;
         Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
     }
-}
-
-fn renewal(locks: &[(usize, &Lock<'_>)]) -> Renewal {
-    Renewal {
-        keys: locks.iter().map(|(_, lock)| lock.key.to_owned()).collect(),
-        tokens: locks.iter().map(|(_, lock)| lock.token.to_owned()).collect(),
-        ttls: locks.iter().map(|(_, lock)| millis(lock.ttl)).collect(),
-        has_shared_locks: locks.iter().any(|(_, lock)| lock.mode.is_shared()),
-    }
-}
-
-fn keys_and_tokens<'a>(locks: &[(usize, &Lock<'a>)]) -> (Vec<&'a str>, Vec<&'a str>) {
-    locks.iter().map(|(_, lock)| (lock.key, lock.token)).unzip()
 }
 
 /// Gives up after some time. If a new connection is needed, that takes a part of it.
