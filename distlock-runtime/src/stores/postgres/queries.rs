@@ -97,8 +97,8 @@ impl Queries {
         let mut numbers = 0..COUNT;
         let mut query = |sql: &str, types| Query { number: numbers.next(), ..Query::new(sql, schema, types) };
         let release_several = format!(
-            "SELECT index FROM (SELECT l.index, {} held \
-             FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released WHERE held",
+            "SELECT held FROM (SELECT l.index, {} held \
+             FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, in_doubt, index) ORDER BY l.key) released ORDER BY index",
             release("l.key", "l.token", "NULL, NULL", "l.in_doubt")
         );
         let [acquire, ask, release, release_saving, release_share, download] = batched(&mut query);

@@ -139,28 +139,25 @@ impl PostgresStore {
     }
 
     async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
-        if locks.is_empty() {
-            return;
-        }
+        let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else { return };
         let in_doubt: Vec<bool> = locks.iter().map(|(_, lock)| self.are_in_doubt(from_ref(lock))).collect();
-        let time = locks.iter().map(|(_, lock)| lock.timeout).min().unwrap_or_default();
         let released = within(time, self.release_all(locks, &in_doubt, time)).await;
         for (place, ((index, lock), was_in_doubt)) in locks.iter().zip(in_doubt).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
             if released.is_ok() && was_in_doubt {
                 self.in_doubt.change(lock, |note| *note = None);
             }
-            answer(*index, released.map(|held| Released { held: held.contains(&place), settled: true }));
+            answer(*index, released.map(|held| Released { held: held.get(place) == Some(&true), settled: true }));
         }
     }
 
-    /// Returns the places of those locks that were held.
+    /// Returns whether each lock was held.
     async fn release_all(
         &self,
         locks: &[(usize, &Lock<'_>)],
         in_doubt: &[bool],
         time: Duration,
-    ) -> Result<Vec<usize>, StoreError> {
+    ) -> Result<Vec<bool>, StoreError> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
             if result.is_some() && is_mark(lock.key) {
@@ -173,13 +170,11 @@ impl PostgresStore {
                 None if lock.mode.is_shared() => &self.queries.release_share,
                 None => &self.queries.release,
             };
-            let rows = self.pools.query_once(query, values, member, time).await?;
-            return Ok(column::<bool>(&rows)?.into_iter().filter(|held| *held).map(|_| 0).collect());
+            return column(&self.pools.query_once(query, values, member, time).await?);
         }
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &in_doubt];
-        let rows = self.pools.query_once(&self.queries.release_several, values, Value::default, time).await?;
-        Ok(column::<i64>(&rows)?.into_iter().filter_map(|place| usize::try_from(place - 1).ok()).collect())
+        column(&self.pools.query_once(&self.queries.release_several, values, Value::default, time).await?)
     }
 }
 
