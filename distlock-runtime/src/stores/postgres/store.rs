@@ -62,30 +62,6 @@ impl PostgresStore {
         rows
     }
 
-    async fn acquire(&self, locks: &[Lock<'_>]) -> Result<Reply, StoreError> {
-        if let [lock] = locks
-            && !lock.mode.is_shared()
-        {
-            let (Lock { key, token, owner, idempotent, .. }, ttl) = (*lock, millis(lock.ttl));
-            let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
-            let member = || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
-            let rows = self.query_for(locks, &self.queries.acquire, values, member, lock.timeout).await?;
-            let row = Answered(rows.first());
-            if let Some(result) = self.result_in(&row, lock).await? {
-                return Ok(Reply::Done(result));
-            }
-            if let Some(fence) = row.get("fence")? {
-                return Ok(Reply::Granted(Grant { fencing_token: fencing_token(fence, lock), contended: false }));
-            }
-            // A late request of this call may have had the row just now.
-            if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
-                let refusal = Refusal::by("another caller", Duration::ZERO);
-                return Ok(Reply::Refused { refusal, ahead: None });
-            }
-        }
-        self.ask(locks, false).await
-    }
-
     async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<Reply, StoreError> {
         let Some(lock) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
         let (keys, tokens) = keys_and_tokens(locks);
@@ -261,7 +237,32 @@ impl Store for PostgresStore {
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-        Box::pin(async move { self.acquire(locks).await.map(Acquired::from) })
+        Box::pin(async move {
+            if let [lock] = locks
+                && !lock.mode.is_shared()
+            {
+                let (Lock { key, token, owner, idempotent, .. }, ttl) = (*lock, millis(lock.ttl));
+                let values: Values<'_> = &[&key, &token, &owner, &ttl, &idempotent];
+                let member =
+                    || json!({ "key": key, "token": token, "owner": owner, "ttl": ttl, "idempotent": idempotent });
+                let rows = self.query_for(locks, &self.queries.acquire, values, member, lock.timeout).await?;
+                let row = Answered(rows.first());
+                if let Some(result) = self.result_in(&row, lock).await? {
+                    return Ok(Acquired::Done(result));
+                }
+                if let Some(fence) = row.get("fence")? {
+                    return Ok(Acquired::Granted(Grant {
+                        fencing_token: fencing_token(fence, lock),
+                        contended: false,
+                    }));
+                }
+                // A late request of this call may have had the row just now.
+                if lock.next_try == WILL_QUEUE && !self.are_in_doubt(locks) {
+                    return Ok(Acquired::Refused(Refusal::by("another caller", Duration::ZERO)));
+                }
+            }
+            self.ask(locks, false).await.map(Acquired::from)
+        })
     }
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
@@ -302,11 +303,22 @@ impl Store for PostgresStore {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
-        Box::pin(async move { self.status_of(&lock).await })
+        Box::pin(async move {
+            let found = self.statuses(vec![lock.key.to_owned()], lock.timeout).await?.pop();
+            Ok(found.unwrap_or_else(|| LockStatus::new(lock.key)))
+        })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
-        paged(String::new(), move |cursor| self.page(prefix, cursor, timeout))
+        paged(String::new(), move |cursor| async move {
+            let rows = self.query(&self.queries.keys, &[&cursor, &prefix], timeout).await?;
+            let row = Answered(rows.first());
+            let locks = match row.get("keys")? {
+                Some(keys) => self.statuses(keys, timeout).await?,
+                None => Vec::new(),
+            };
+            Ok((locks, row.get("cursor")?))
+        })
     }
 
     fn list_results<'a>(&'a self, prefix: &'a str, suffix: &'a str, timeout: Duration) -> Pages<'a, String> {
@@ -318,7 +330,7 @@ impl Store for PostgresStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(async move { self.revoke_holders(&lock).await })
+        Box::pin(self.revoke_holders(lock))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::PostgresStore;
 use crate::clock::from_unix_millis;
-use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
+use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
 use crate::stores::postgres::answers::{Answered, column};
 use crate::stores::postgres::owner;
 
@@ -15,26 +15,7 @@ use crate::stores::postgres::owner;
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
-    pub(super) async fn status_of(&self, lock: &Lock<'_>) -> Result<LockStatus, StoreError> {
-        let found = self.statuses(&[lock.key.to_owned()], lock.timeout).await?.pop();
-        Ok(found.unwrap_or_else(|| LockStatus::new(lock.key)))
-    }
-
-    pub(super) async fn page(
-        &self,
-        prefix: &str,
-        cursor: String,
-        time: Duration,
-    ) -> Result<(Vec<LockStatus>, Option<String>), StoreError> {
-        let rows = self.query(&self.queries.keys, &[&cursor, &prefix], time).await?;
-        let locks = match Answered(rows.first()).get::<Vec<String>>("keys")? {
-            Some(keys) => self.statuses(&keys, time).await?,
-            None => Vec::new(),
-        };
-        Ok((locks, Answered(rows.first()).get("cursor")?))
-    }
-
-    async fn statuses(&self, keys: &[String], time: Duration) -> Result<Vec<LockStatus>, StoreError> {
+    pub(super) async fn statuses(&self, keys: Vec<String>, time: Duration) -> Result<Vec<LockStatus>, StoreError> {
         let mut by_key = BTreeMap::new();
         for row in self.query(&self.queries.status, &[&keys], time).await? {
             let row = Answered(Some(&row));
@@ -45,8 +26,8 @@ impl PostgresStore {
     }
 
     /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
-    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>, StoreError> {
-        let (mut holders, deadline) = (self.status_of(lock).await?.holders, Instant::now() + lock.timeout);
+    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>, StoreError> {
+        let (mut holders, deadline) = (self.status(lock).await?.holders, Instant::now() + lock.timeout);
         let (mut open, mut revoked) = (revocable(&holders), HashSet::new());
         while !open.is_empty() {
             let tokens: Vec<_> = open.iter().collect();
@@ -58,7 +39,7 @@ impl PostgresStore {
                 return Err(StoreError::unanswered("the rows of some holders stay in use, so these aren't revoked"));
             } else if !open.is_empty() {
                 sleep(PAUSE).await;
-                open = &open & &revocable(&self.status_of(lock).await?.holders);
+                open = &open & &revocable(&self.status(lock).await?.holders);
             }
         }
         for holder in &mut holders {
