@@ -32,20 +32,16 @@ type Backend = String;
 pub(super) struct Health {
     /// How many requests have timed out.
     timeouts: AtomicU64,
-    /// How many nanoseconds the latest answer took.
-    latency: AtomicU64,
+    /// How long the latest answer took.
+    latency: Mutex<Duration>,
     /// The backends of connections that were closed without an answer, each with its host.
     abandoned: Mutex<Vec<(String, Backend)>>,
 }
 
 impl Health {
-    fn answered(&self, sent: Time) {
-        self.latency.store(Time::now().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
-    }
-
     /// A slow server gets more time, because a new connection would take several of its answers.
     fn settling(&self) -> Duration {
-        (2 * Duration::from_nanos(self.latency.load(Ordering::Relaxed))).clamp(SETTLING, COMMAND_TIMEOUT)
+        (2 * *self.latency.lock()).clamp(SETTLING, COMMAND_TIMEOUT)
     }
 }
 
@@ -99,7 +95,7 @@ impl Connection {
         let explained = |error| explain(error, address).nothing_done();
         let sent = Time::now();
         let row = connection.client.query_typed_one(include_str!("sql/look.sql"), &[]).await.map_err(explained)?;
-        connection.health.answered(sent);
+        *connection.health.latency.lock() = sent.age();
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         check(&row, address, is_direct)?;
@@ -225,7 +221,7 @@ impl Connection {
         };
         let sent = Time::now();
         let answer = timeout(time, request).await.map_err(late)?;
-        self.health.answered(sent);
+        *self.health.latency.lock() = sent.age();
         self.survived.store(self.health.timeouts.load(Ordering::Relaxed), Ordering::Relaxed);
         self.is_busy.store(false, Ordering::Relaxed);
         answer.map_err(|error| self.close_after(error))

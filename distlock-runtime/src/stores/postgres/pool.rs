@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -38,8 +38,8 @@ pub(super) struct Pool {
     /// The renewals that wait for a connection.
     pub(super) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Outcomes>)>>,
     pub(super) renewals_in_flight: Gauge,
-    /// Until when the pool doesn't grow, in nanoseconds.
-    backoff: AtomicU64,
+    /// Until when the pool doesn't grow.
+    backoff: Mutex<Time>,
     owes_one: AtomicBool,
     /// The last one is used first, so that the others can time out.
     idle: Mutex<Vec<(Arc<Open>, Instant)>>,
@@ -75,7 +75,7 @@ impl Pool {
             downloads: Downloads::default(),
             renewals: Mutex::default(),
             renewals_in_flight: Gauge::default(),
-            backoff: 0.into(),
+            backoff: Mutex::default(),
             owes_one: false.into(),
             idle: Mutex::default(),
         }
@@ -107,7 +107,7 @@ impl Pool {
 
     /// Stops growing for a while.
     pub(super) fn back_off(&self, time: Duration) {
-        self.backoff.store(Time::now().saturating_add(time).as_nanos(), Ordering::Relaxed);
+        *self.backoff.lock() = Time::after(time);
     }
 
     pub(super) fn is_connecting(&self) -> bool {
@@ -115,7 +115,7 @@ impl Pool {
     }
 
     pub(super) fn may_grow(&self) -> bool {
-        self.connections.get() == 0 || Time::now().as_nanos() >= self.backoff.load(Ordering::Relaxed)
+        self.connections.get() == 0 || Time::now() >= *self.backoff.lock()
     }
 
     /// Closes an idle connection, or else the next one that returns.
