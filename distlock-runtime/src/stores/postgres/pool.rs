@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::batch::Batches;
 use super::connection::Connection;
@@ -18,6 +18,9 @@ use crate::sync::Mutex;
 
 /// After this time, an idle connection is closed, unless it is the pool's last.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often idle connections are looked at.
+pub(super) const UPKEEP: Duration = Duration::from_secs(2);
 
 /// What came of the renewal of each lock, in their order, unless the whole statement has failed.
 pub(super) type Outcomes = Result<Vec<Result<Renewed, StoreError>>, StoreError>;
@@ -97,12 +100,15 @@ impl Pool {
         }
     }
 
-    pub(super) fn shrink(&self) {
-        let mut idle = self.idle.lock();
-        idle.retain(|(open, _)| !open.connection.is_closed());
-        let old = idle.iter().take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).count();
-        let spare = self.connections.get().saturating_sub(1);
-        idle.drain(..old.min(spare));
+    pub(super) async fn keep_shrinking(self: Arc<Self>) {
+        loop {
+            sleep(UPKEEP).await;
+            let mut idle = self.idle.lock();
+            idle.retain(|(open, _)| !open.connection.is_closed());
+            let old = idle.iter().take_while(|(_, since)| since.elapsed() >= IDLE_TIMEOUT).count();
+            let spare = self.connections.get().saturating_sub(1);
+            idle.drain(..old.min(spare));
+        }
     }
 
     /// Stops growing for a while.

@@ -13,7 +13,7 @@ use tokio_postgres::Row;
 
 use super::errors::{is_connection_limit, is_lock_timeout};
 use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
-use super::pool::{Open, Pool, Pooled};
+use super::pool::{Open, Pool, Pooled, UPKEEP};
 use super::queries::{Query, Values};
 use super::target::Target;
 use crate::store::StoreError;
@@ -27,9 +27,6 @@ const BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a renewal queues before it insists on a new connection.
 const RENEWAL_PATIENCE: Duration = Duration::from_millis(100);
-
-/// How often idle connections are looked at.
-const UPKEEP: Duration = Duration::from_secs(2);
 
 /// How long the server may take to notice that a connection was closed.
 const CLOSING: Duration = Duration::from_millis(20);
@@ -222,7 +219,9 @@ impl Pools {
 
     /// Has another pool close a spare connection, or else the listener its own. Returns whether there was one.
     async fn make_room(&self, needy: &Arc<Pool>) -> bool {
-        match self.largest_other(needy).filter(|pool| pool.connections.get() > 1) {
+        let pools: Vec<_> = self.by_runtime.read().iter().filter_map(|known| known.pool.upgrade()).collect();
+        let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));
+        match others.max_by_key(|pool| pool.connections.get()).filter(|pool| pool.connections.get() > 1) {
             Some(donor) => {
                 donor.back_off(BACKOFF);
                 donor.close_one();
@@ -232,12 +231,6 @@ impl Pools {
         }
         sleep(CLOSING).await;
         true
-    }
-
-    fn largest_other(&self, than: &Arc<Pool>) -> Option<Arc<Pool>> {
-        let pools = self.by_runtime.read();
-        let others = pools.iter().filter_map(|known| known.pool.upgrade()).filter(|pool| !Arc::ptr_eq(pool, than));
-        others.max_by_key(|pool| pool.connections.get())
     }
 
     pub(super) fn pool(&self) -> Result<Arc<Pool>, StoreError> {
@@ -253,7 +246,7 @@ impl Pools {
         Ok(known(&pools).unwrap_or_else(|| {
             let size = if task::is_watchdog() { (self.size / 2).max(2) } else { self.size };
             let pool = Arc::new(Pool::new(size, task::is_watchdog()));
-            let task = Task::of(&runtime.spawn(keep_shrinking(pool.clone())));
+            let task = Task::of(&runtime.spawn(pool.clone().keep_shrinking()));
             pools.retain(|known| known.pool.strong_count() > 0);
             pools.push(OfRuntime { id: runtime.id(), pool: Arc::downgrade(&pool), _task: task });
             pool
@@ -263,11 +256,4 @@ impl Pools {
 
 async fn take(semaphore: &Arc<Semaphore>, deadline: Instant) -> Option<OwnedSemaphorePermit> {
     timeout_at(deadline, semaphore.clone().acquire_owned()).await.ok()?.ok()
-}
-
-async fn keep_shrinking(pool: Arc<Pool>) {
-    loop {
-        sleep(UPKEEP).await;
-        pool.shrink();
-    }
 }
