@@ -39,9 +39,6 @@ pub(super) fn explain_connect(error: Error, config: &tokio_postgres::Config, add
     }
 }
 
-const LOWER_POOL_SIZE: &str =
-    "lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections";
-
 pub(super) fn is_connection_limit(error: &StoreError) -> bool {
     error.is(Cause::ConnectionLimit)
 }
@@ -62,43 +59,49 @@ pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
 fn answered(answer: &DbError, address: &str) -> StoreError {
     let (code, message) = (answer.code(), answer.message());
     let text = format!("{address} answered: {message} ({})", code.code());
-    match code {
-        &SqlState::UNDEFINED_TABLE
-        | &SqlState::UNDEFINED_FUNCTION
-        | &SqlState::UNDEFINED_COLUMN
-        | &SqlState::INVALID_COLUMN_REFERENCE
-        | &SqlState::INVALID_SCHEMA_NAME => StoreError::permanent(format!(
+    let text = match *code {
+        SqlState::UNDEFINED_TABLE
+        | SqlState::UNDEFINED_FUNCTION
+        | SqlState::UNDEFINED_COLUMN
+        | SqlState::INVALID_COLUMN_REFERENCE
+        | SqlState::INVALID_SCHEMA_NAME => format!(
             "{address} has no tables of distlock, or old ones: call `LockManager::migrate` once, or run the SQL of \
              `distlock::postgres::migration` ({message})"
-        )),
-        &SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
-            StoreError::permanent(format!("{text}; our user must own the table, or have a policy for all rows"))
+        ),
+        SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
+            format!("{text}; our user must own the table, or have a policy for all rows")
         }
-        &SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
+        SqlState::INSUFFICIENT_PRIVILEGE => format!(
             "{address} refused our user, who lacks a right: {message}; it needs USAGE on the schema, and SELECT, INSERT, \
              UPDATE and DELETE on the tables of distlock, EXECUTE on its functions, and CONNECT on the database"
-        )),
-        &SqlState::READ_ONLY_SQL_TRANSACTION => {
-            StoreError::transient(format!("{address} takes no writes, as a standby does: {message}"))
+        ),
+        SqlState::READ_ONLY_SQL_TRANSACTION => format!("{address} takes no writes, as a standby does: {message}"),
+        SqlState::LOCK_NOT_AVAILABLE => {
+            return StoreError::transient(format!(
+                "{text}; another transaction has locked a row or a table of distlock"
+            ))
+            .because(Cause::LockTimeout);
         }
-        &SqlState::LOCK_NOT_AVAILABLE => {
-            StoreError::transient(format!("{text}; another transaction has locked a row or a table of distlock"))
-                .because(Cause::LockTimeout)
+        SqlState::CHARACTER_NOT_IN_REPERTOIRE => {
+            format!("{address} can't keep this text, which has a character with the number 0: {message}")
         }
-        &SqlState::CHARACTER_NOT_IN_REPERTOIRE => StoreError::permanent(format!(
-            "{address} can't keep this text, which has a character with the number 0: {message}"
-        )),
         _ if code == &SqlState::TOO_MANY_CONNECTIONS || message.contains("no more connections allowed") => {
-            StoreError::transient(format!("{text}; {LOWER_POOL_SIZE}")).because(Cause::ConnectionLimit)
+            return StoreError::transient(format!(
+                "{text}; lower `pool_size`, or raise the server's connection limit; a lock manager needs two connections"
+            ))
+            .because(Cause::ConnectionLimit);
         }
+        _ => text,
+    };
+    match *code {
         // The server ends our connection. It may have done so after the request.
-        &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
+        SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN => StoreError::interrupted(text),
         // pgbouncer has one code for all its errors.
-        &SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => StoreError::permanent(text),
+        SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => StoreError::permanent(text),
         // A pooler has lost its connection to the server, perhaps after the commit.
         _ if code.code().starts_with("08") => StoreError::interrupted(text),
-        // Our own mistakes, wrong passwords, missing databases, exceeded limits and exceptions of triggers.
-        _ if ["0A", "22", "23", "28", "3D", "42", "54", "DL", "P0"]
+        // Our own mistakes, wrong passwords, missing databases and schemas, exceeded limits and exceptions of triggers.
+        _ if ["0A", "22", "23", "28", "3D", "3F", "42", "54", "DL", "P0"]
             .iter()
             .any(|class| code.code().starts_with(class)) =>
         {
