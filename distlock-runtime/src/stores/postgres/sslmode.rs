@@ -18,8 +18,7 @@ pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Resul
         _ => return Err(bad("sslmode", "`disable`, `prefer`, `require`, `verify-ca` or `verify-full`")),
     };
     // The variables replace nothing of the builder, and count only where TLS is enforced.
-    let file =
-        |name, may_default| if may_default { parameters.get(name) } else { parameters.in_url(name) }.map(str::to_owned);
+    let file = |name, may_default| if may_default { parameters.get(name) } else { parameters.in_url(name) };
     let root = file("sslrootcert", mode == SslMode::Require && certificates.roots.is_none());
     let client_files =
         match ["sslcert", "sslkey"].map(|name| file(name, mode == SslMode::Require && certificates.client.is_none())) {
@@ -27,7 +26,7 @@ pub(super) fn tls(parameters: &Parameters, certificates: &Certificates) -> Resul
             _ if parameters.in_url("sslcert").or(parameters.in_url("sslkey")).is_none() => None,
             _ => return Err(invalid("url", "`sslcert` and `sslkey` belong together, and one of them is missing")),
         };
-    let is_system = root.as_deref() == Some("system");
+    let is_system = root == Some("system");
     if is_system && mode != SslMode::Require {
         return Err(bad("sslmode", "`verify-full` with `sslrootcert=system`"));
     }
