@@ -98,7 +98,8 @@ struct Inner {
     /// The calls that use this lease. They are woken when it ends, since another task may poll them by then.
     nested: Mutex<Vec<Weak<Inner>>>,
     transaction: transaction::Transaction,
-    retention: Mutex<retention::State>,
+    /// What the retentions share. `None` once the lease is sealed, which is when its release begins.
+    retention: Mutex<Option<Weak<retention::Retained>>>,
     /// For each key, what its nested calls lock among themselves.
     nested_locks: OnceLock<Box<[Arc<Semaphore>]>>,
 }
@@ -139,7 +140,7 @@ impl Lease {
             body: AtomicWaker::new(),
             nested: Mutex::default(),
             transaction: transaction::Transaction::default(),
-            retention: Mutex::new(retention::State::Open(Weak::new())),
+            retention: Mutex::new(Some(Weak::new())),
             nested_locks: OnceLock::new(),
         }))
     }

@@ -16,17 +16,11 @@ pub(crate) struct Retention {
 #[derive(Default)]
 pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
 
-pub(super) enum State {
-    Open(Weak<Retained>),
-    /// The release has begun.
-    Sealed,
-}
-
 impl Lease {
     /// Returns `None` if the release has already begun.
     pub(crate) fn retain(&self) -> Option<Retention> {
         let outer = self.0.outer.iter().map(Lease::retain).collect::<Option<_>>()?;
-        let State::Open(retained) = &mut *self.0.retention.lock() else { return None };
+        let Some(retained) = &mut *self.0.retention.lock() else { return None };
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
         Some(Retention { _own: own, _outer: outer })
@@ -46,9 +40,9 @@ impl Lease {
 
     fn seal_unless_retained(&self) -> Option<Arc<Retained>> {
         let mut state = self.0.retention.lock();
-        let retained = if let State::Open(retained) = &*state { retained.upgrade() } else { None };
+        let retained = state.as_ref().and_then(Weak::upgrade);
         if retained.is_none() {
-            *state = State::Sealed;
+            *state = None;
         }
         retained
     }
