@@ -105,18 +105,14 @@ struct Inner {
 }
 
 impl Lease {
-    /// The lease of locks that were acquired at `acquired`, and are held until `deadline`.
-    fn new(acquisition: Acquisition, token: Option<FencingToken>, acquired: Time, deadline: Time) -> Lease {
-        Lease::with(acquisition, token, Box::default(), acquired, Phase::Until(deadline))
-    }
-
     /// What a function sees as its lease when it runs outside of its call.
     pub(crate) fn none() -> Lease {
         let acquisition = Acquisition::new(Arc::new(Request::nothing()));
-        Lease::with(acquisition, None, Box::default(), Time::default(), Phase::Ended)
+        Lease::new(acquisition, None, Box::default(), Time::default(), Phase::Ended)
     }
 
-    fn with(
+    /// The lease of locks that were acquired at `acquired`.
+    fn new(
         acquisition: Acquisition,
         fencing_token: Option<FencingToken>,
         outer: Box<[Lease]>,

@@ -24,7 +24,7 @@ impl Lease {
         let token =
             outer.iter().flat_map(Lease::with_outer).filter(has_all_keys).filter_map(Lease::any_fencing_token).max();
         let (acquired, acquisition) = (first.0.acquired, first.0.acquisition.clone().taken_over(request));
-        let lease = Lease::with(acquisition, token, outer.into(), acquired, Phase::Until(Time::FAR_FUTURE));
+        let lease = Lease::new(acquisition, token, outer.into(), acquired, Phase::Until(Time::FAR_FUTURE));
         for outer in &lease.0.outer {
             let mut nested = outer.0.nested.lock();
             nested.retain(|nested| nested.strong_count() > 0);

@@ -167,13 +167,22 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::lease::phase::Phase;
     use crate::options::Terms;
     use crate::request::{Acquisition, Request};
 
     #[test]
     fn a_lease_that_nobody_watches_keeps_no_other_one_from_being_renewed() {
         let (now, terms) = (Time::now(), Terms { ttl: Duration::from_secs(3), watchdog: true, ..Terms::nothing() });
-        let lease = || Lease::new(Acquisition::new(Arc::new(Request::nothing())), None, now, Time::FAR_FUTURE);
+        let lease = || {
+            Lease::new(
+                Acquisition::new(Arc::new(Request::nothing())),
+                None,
+                Box::default(),
+                now,
+                Phase::Until(Time::FAR_FUTURE),
+            )
+        };
         let (twice, other, mut schedule) = (lease(), lease(), Schedule::default());
         for spread in [0.0, 0.5] {
             schedule.watch(twice.clone(), Progress::start(now, &terms, spread));

@@ -17,7 +17,7 @@ use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
-use super::{Lease, Progress, thread};
+use super::{Lease, Phase, Progress, thread};
 use crate::admission::Admission;
 use crate::clock::Time;
 use crate::request::{Acquisition, CallResult, Request};
@@ -102,7 +102,7 @@ impl Watchdog {
     }
 
     fn add(&self, acquisition: Acquisition, token: Option<FencingToken>, from: Time, progress: Progress) -> Lease {
-        let lease = Lease::new(acquisition, token, from, progress.end());
+        let lease = Lease::new(acquisition, token, Box::default(), from, Phase::Until(progress.end()));
         self.shared.add(|schedule| (schedule.watch(lease.clone(), progress), ()));
         lease
     }
