@@ -74,7 +74,7 @@ impl<T: fmt::Display + ?Sized> KeyPart for T {}
 /// A value could otherwise run into the text behind it (`<a>:<b>` with `x:y` and `z`, or with `x` and `y:z`). So within
 /// a value the first character of the literal behind it is percent-encoded, and `%` with it, and control characters,
 /// which would garble a log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct KeyBuilder {
     text: String,
     empty: Option<&'static str>,
@@ -134,12 +134,6 @@ impl KeyBuilder {
             )),
             None => Key::new(self.text),
         }
-    }
-}
-
-impl Default for KeyBuilder {
-    fn default() -> KeyBuilder {
-        KeyBuilder::new()
     }
 }
 
