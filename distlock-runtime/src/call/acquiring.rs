@@ -156,7 +156,7 @@ impl<'a> Acquiring<'a> {
         loop {
             let look = self.front.as_ref().map_or(until, |queue| {
                 // A store without shards may rely on being polled.
-                let has_timers = engine.store.shard(queue.key().as_str()).is_some();
+                let has_timers = engine.store.shard(self.request().keys.first().as_str()).is_some();
                 let interval = if has_timers { stretched(HEARTBEAT, engine.queues.len()) } else { HEARTBEAT };
                 queue.expect_within(interval + LONGEST_SILENCE);
                 until.min(Time::after(interval))

@@ -131,10 +131,6 @@ impl LocalQueue {
         }
     }
 
-    pub(crate) fn key(&self) -> &Key {
-        &self.name.1
-    }
-
     /// Wakes all waiters, so that they form a new queue. Callers that nobody polls stay behind.
     pub(crate) fn abandon(&self) {
         self.unregister();

@@ -23,7 +23,8 @@ pub(crate) struct Attempt {
     phase: Mutex<Phase>,
     /// The mark of an earlier attempt, if this call has found one.
     found: Mutex<Option<StoredMark>>,
-    refusal: Mutex<Option<LockError>>,
+    /// Why the gate keeps the body from starting.
+    pub(super) refusal: Mutex<Option<LockError>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,10 +105,6 @@ impl Attempt {
 
     fn phase(&self) -> Phase {
         *self.phase.lock()
-    }
-
-    pub(super) fn refuse(&self, error: LockError) {
-        *self.refusal.lock() = Some(error);
     }
 
     pub(super) fn report(&self, outcome: &'static str, text: &str) {

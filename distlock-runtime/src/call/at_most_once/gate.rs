@@ -64,7 +64,7 @@ impl Gate {
             match decided {
                 Ok(question) => self.asked = question,
                 Err(error) => {
-                    attempt.refuse(error);
+                    *attempt.refusal.lock() = Some(error);
                     return pending().await;
                 }
             }
