@@ -1,7 +1,6 @@
 //! What the algorithm needs of a server.
 
 use std::fmt;
-use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,14 +59,10 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     fn set_base(&self, old: Option<&Stored>, new: Base, timeout: Duration) -> impl Future<Output = Reply<bool>> + Send;
 
     /// Deletes a result, and says whether there was one.
-    fn forget(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send {
-        ready(Ok(false))
-    }
+    fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<bool>> + Send;
 
     /// Tells whether the key has a result, and until when.
-    fn saved(&self, _lock: &Lock<'_>) -> impl Future<Output = Reply<Option<SavedResult>>> + Send {
-        ready(Ok(None))
-    }
+    fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Reply<Option<SavedResult>>> + Send;
 
     /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The first cursor is empty. Keys without the
     /// prefix may be among them.
@@ -89,9 +84,7 @@ pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
     /// Notifies `wakeup` when the watch begins, when a node of the key is deleted, and when a result is saved. Returns when it breaks.
-    fn watch(&self, _lock: &Lock<'_>, _wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send {
-        pending()
-    }
+    fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) -> impl Future<Output = ()> + Send;
 
     /// Whether no request that began after `since` can still be carried out, given that a later read has had its answer.
     fn is_settled(&self, since: Time) -> bool;
