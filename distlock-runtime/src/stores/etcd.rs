@@ -59,7 +59,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     });
     let etcd =
         Etcd { client, layout, sender, leases, renewals, others, downloads: Downloads::default(), _thread: thread };
-    Ok(Arc::new(CoordinatedStore::new(etcd)))
+    Ok(Arc::new(CoordinatedStore::new(etcd.client.target.to_string(), etcd)))
 }
 
 fn read(config: &StoreConfig) -> Result<Target, LockError> {

@@ -41,7 +41,8 @@ struct Cluster {
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("Kubernetes", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
     let cluster = read(config.clone(), Path::new(SERVICE_ACCOUNT), |name| std::env::var(name).ok())?;
-    Ok(Arc::new(CoordinatedStore::new(Kubernetes::new(cluster)?)))
+    let name = format!("{}, namespace {}", cluster.target, cluster.namespace);
+    Ok(Arc::new(CoordinatedStore::new(name, Kubernetes::new(cluster)?)))
 }
 
 /// With an explicit server, nothing of the pod is used: its token must not reach another cluster.

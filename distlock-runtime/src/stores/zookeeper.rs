@@ -34,7 +34,8 @@ const SESSION_TIMEOUT: u64 = 40;
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("ZooKeeper", &[ConnectTimeout, Tls, Credentials], &[PoolSize])?;
-    Ok(Arc::new(CoordinatedStore::new(ZooKeeper::new(read(config)?))))
+    let ensemble = read(config)?;
+    Ok(Arc::new(CoordinatedStore::new(ensemble.target.to_string(), ZooKeeper::new(ensemble))))
 }
 
 fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {

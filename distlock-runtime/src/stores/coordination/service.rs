@@ -1,6 +1,5 @@
 //! What the algorithm needs of a server.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ pub(crate) type Reply<T> = Result<T, StoreError>;
 
 /// A client of a coordination service. Each method gives up after the timeout of its lock, and a read sees every write that was confirmed before this
 /// client's last one. No grant rests on a read alone.
-pub(crate) trait Service: fmt::Debug + Send + Sync + 'static {
+pub(crate) trait Service: Send + Sync + 'static {
     /// Whether a key can have several nodes.
     const HAS_QUEUE: bool;
 

@@ -25,6 +25,8 @@ const TICK: Duration = Duration::from_millis(250);
 const PROBE: Duration = Duration::from_secs(1);
 
 pub(crate) struct CoordinatedStore<S> {
+    /// Where the locks are, for messages.
+    name: String,
     pub(super) service: S,
     pub(super) registry: Registry,
     pub(super) observations: Observations,
@@ -34,9 +36,9 @@ pub(crate) struct CoordinatedStore<S> {
 }
 
 impl<S: Service> CoordinatedStore<S> {
-    pub(crate) fn new(service: S) -> CoordinatedStore<S> {
+    pub(crate) fn new(name: String, service: S) -> CoordinatedStore<S> {
         let (registry, observations, waiters, counter) = Default::default();
-        CoordinatedStore { service, registry, observations, waiters, counter }
+        CoordinatedStore { name, service, registry, observations, waiters, counter }
     }
 
     fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
@@ -99,9 +101,9 @@ impl<S: Service> CoordinatedStore<S> {
     }
 }
 
-impl<S: Service> fmt::Debug for CoordinatedStore<S> {
+impl<S> fmt::Debug for CoordinatedStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.service.fmt(f)
+        f.write_str(&self.name)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Nodes, results and watches as etcd's transactions.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -214,12 +213,6 @@ impl Service for Etcd {
             }
             sleep(MAINTENANCE).await;
         }
-    }
-}
-
-impl fmt::Debug for Etcd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.client.target)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Nodes as requests for Leases.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -250,10 +249,4 @@ impl Service for Kubernetes {
 
 fn change(method: Method, body: &Value, lock: &Lock<'_>, node: &Node) -> Call {
     Call::with_body(method, body, lock.timeout).of_holder(node.entry.token == lock.token)
-}
-
-impl fmt::Debug for Kubernetes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, namespace {}", self.cluster.target, self.cluster.namespace)
-    }
 }

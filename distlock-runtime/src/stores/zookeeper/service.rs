@@ -1,6 +1,5 @@
 //! ZooKeeper as a coordination service.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -266,12 +265,6 @@ impl Service for ZooKeeper {
 
     async fn maintain(&self) {
         join(self.stay_connected(), self.sweep()).await;
-    }
-}
-
-impl fmt::Debug for ZooKeeper {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.ensemble.target)
     }
 }
 
