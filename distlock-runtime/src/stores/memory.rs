@@ -13,8 +13,8 @@ use super::record::rules::{self, Now, Record};
 use crate::FencingToken;
 use crate::clock::{Time, unix_micros};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Store,
-    StoreError, Unsupported, WaitEvent, each, paged, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, OnWaitEvent, Pages, Released, Renewed, Reply, Store,
+    Unsupported, WaitEvent, each, paged, pages,
 };
 use crate::sync::Mutex;
 
@@ -122,7 +122,7 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
             let keys: Vec<_> = locks.iter().map(|lock| lock.key).collect();
             Ok(self
@@ -130,7 +130,7 @@ impl Store for MemoryStore {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         Some(Box::pin(async move { Ok(self.queue(lock, report).await) }))
     }
 
@@ -148,19 +148,19 @@ impl Store for MemoryStore {
         })
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.fencing_token(&lock, now))) })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result())) })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move { Ok(self.step_of_one(lock.key, |record, _| record.result.take().is_some())) })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         Box::pin(async move { Ok(self.step_of_one(lock.key, |record, now| record.status(lock.key, now))) })
     }
 
@@ -183,7 +183,7 @@ impl Store for MemoryStore {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         Box::pin(async move { Ok(self.step_of_one(lock.key, Record::revoke)) })
     }
 
@@ -198,6 +198,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::store::StoreError;
 
     fn lock(token: &str) -> Lock<'_> {
         Lock::new("order:42", token, Duration::from_secs(60))

@@ -12,6 +12,9 @@ use crate::store::{Finding, LONGEST_RESULT, Lock, SavedResult, StoreError, Unsup
 
 pub(crate) type Reply<T> = Result<T, StoreError>;
 
+/// A part of a list, and the cursor of the next part.
+pub(crate) type Page<T> = (Vec<T>, Option<String>);
+
 /// A client of a coordination service. Each method gives up after the timeout of its lock, and a read sees every write that was confirmed before this
 /// client's last one. No grant rests on a read alone.
 pub(crate) trait Service: Send + Sync + 'static {
@@ -65,12 +68,7 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     /// Lists some keys that may have nodes, each once, and returns the cursor of the next ones. The first cursor is empty. Keys without the
     /// prefix may be among them.
-    fn keys(
-        &self,
-        prefix: &str,
-        cursor: &str,
-        timeout: Duration,
-    ) -> impl Future<Output = Reply<(Vec<Listed>, Option<String>)>> + Send;
+    fn keys(&self, prefix: &str, cursor: &str, timeout: Duration) -> impl Future<Output = Reply<Page<Listed>>> + Send;
 
     /// Lists some keys that have a result, and returns the cursor of the next ones. All listed keys with the prefix are among them.
     fn results(
@@ -78,7 +76,7 @@ pub(crate) trait Service: Send + Sync + 'static {
         prefix: &str,
         cursor: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Reply<(Vec<String>, Option<String>)>> + Send;
+    ) -> impl Future<Output = Reply<Page<String>>> + Send;
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 

@@ -7,15 +7,15 @@ use futures_util::future::{join3, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::sleep;
 
+use super::Service;
 use super::expiry::Observations;
 use super::registry::{Record, Registry};
-use super::{Reply, Service};
 use crate::FencingToken;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Shard,
-    Store, StoreError, Unsupported, pages,
+    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released, Renewed, Reply,
+    Shard, Store, StoreError, Unsupported, pages,
 };
 
 /// How often the background looks for lost and expired nodes of its own.
@@ -41,7 +41,7 @@ impl<S: Service> CoordinatedStore<S> {
         CoordinatedStore { name, service, registry, observations, waiters, counter }
     }
 
-    fn for_each<'a, T: 'a, F: Future<Output = Reply<T>> + Send + 'a>(
+    fn for_each<'a, T: 'a, F: Future<Output = Result<T, StoreError>> + Send + 'a>(
         locks: &'a [Lock<'a>],
         answer: Answer<'a, T>,
         one: impl Fn(&'a Lock<'a>) -> F + Send + 'a,
@@ -74,7 +74,7 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Removes what a caller has neither renewed nor released. The server would keep it for longer, or for ever.
-    async fn remove_expired(&self, (key, token, timeout): &(String, String, Duration)) -> Reply<()> {
+    async fn remove_expired(&self, (key, token, timeout): &(String, String, Duration)) -> Result<(), StoreError> {
         let lock = &Lock { timeout: *timeout, ..Lock::new(key, token, Duration::ZERO) };
         let nodes = self.nodes_of(lock).await?;
         // An attempt that begins after this check changes the node before it relies on it.
@@ -112,7 +112,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
         self.service.check(lock)
     }
 
-    fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+    fn connect(&self) -> Reply<'_, ()> {
         Box::pin(self.service.connect())
     }
 
@@ -120,7 +120,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Some(Shard::new(0, S::MAX_IN_FLIGHT))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         Box::pin(async move { self.service.ping(&lock).await })
     }
 
@@ -132,11 +132,11 @@ impl<S: Service> Store for CoordinatedStore<S> {
         S::LONGEST_RESULT
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(self.acquire_all(locks))
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         (S::HAS_QUEUE || lock.allows_any_order).then(|| async move { self.wait_for(&lock, report).await }.boxed())
     }
 
@@ -148,19 +148,19 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Self::for_each(locks, answer, |lock| self.release_one(lock))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<FencingToken>> {
         Box::pin(async move { self.mint(&lock).await })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         Box::pin(async move { self.saved_result(&lock).await })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, bool> {
         Box::pin(async move { self.service.forget(&lock).await })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         Box::pin(async move { self.status_of(&lock, None).await })
     }
 
@@ -176,7 +176,7 @@ impl<S: Service> Store for CoordinatedStore<S> {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         Box::pin(async move { self.revoke_holders(&lock).await })
     }
 

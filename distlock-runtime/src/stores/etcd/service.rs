@@ -14,7 +14,7 @@ use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
 use super::requests::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, Stored, View};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, Stored, View};
 use crate::stores::net::http2::STREAM_WINDOW;
 
 /// How many nodes one request lists.
@@ -164,7 +164,7 @@ impl Service for Etcd {
     }
 
     /// Lists the keys that have nodes, from the name `from` on. It reads none of distlock's own keys, since results may be large.
-    async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+    async fn keys(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<Listed>> {
         let mut ranges = self.layout.nodes_from(prefix, from).into_iter();
         let Some(range) = ranges.next() else { return Ok((Vec::new(), None)) };
         let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;
@@ -179,7 +179,7 @@ impl Service for Etcd {
     }
 
     /// Lists the keys that have a result, from the name `from` on.
-    async fn results(&self, prefix: &str, from: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+    async fn results(&self, prefix: &str, from: &str, time: Duration) -> Reply<Page<String>> {
         let first = self.layout.result(prefix).key;
         let range = Range::between(first.as_str().max(from).to_owned(), format!("{first}{}", char::MAX));
         let found = self.client.get(Range { limit: PAGE, keys_only: true, ..range }, time).await?;

@@ -14,7 +14,9 @@ use super::api::{Call, Found, Kubernetes};
 use super::lease::{self, text};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{Base, Container, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
+use crate::stores::coordination::{
+    Base, Container, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View,
+};
 
 /// The Lease that has the base of the fencing tokens. No key has this name.
 const TOKENS: &str = "distlock-tokens";
@@ -76,7 +78,7 @@ impl Kubernetes {
         Ok(self.call(&format!("/{name}"), call).await?.is_some())
     }
 
-    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<(Vec<Found>, Option<String>)> {
+    async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<Page<Found>> {
         let query =
             format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
         let Some(Found { object, date }) = self.call(&query, Call::get(time)).await? else {
@@ -196,7 +198,7 @@ impl Service for Kubernetes {
         Ok(written?.is_some())
     }
 
-    async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+    async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<Listed>> {
         let (leases, next) = self.page("", cursor, time).await?;
         let listed = leases.iter().filter_map(|Found { object, date }| {
             let key = lease::key(object)?.strip_prefix(&self.cluster.prefix)?.to_owned();
@@ -205,7 +207,7 @@ impl Service for Kubernetes {
         Ok((listed.collect::<Reply<_>>()?, next))
     }
 
-    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let (leases, next) = self.page("", cursor, time).await?;
         let saved = leases.iter().filter(|found| lease::result(&found.object, found.date).is_some());
         let keys = saved.filter_map(|found| lease::key(&found.object)?.strip_prefix(&self.cluster.prefix));

@@ -17,7 +17,7 @@ use super::session::Session;
 use super::{operator, results};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
-use crate::stores::coordination::{Base, Entry, First, Listed, Node, Reply, Service, State, Stored, View};
+use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View};
 use crate::stores::downloads::Downloads;
 use crate::stores::net::link::{Attempt, Connection, Link, Task};
 use crate::task;
@@ -217,13 +217,13 @@ impl Service for ZooKeeper {
         Ok(call.download(bytes).await?.map(|(_, saved)| saved))
     }
 
-    async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<(Vec<Listed>, Option<String>)> {
+    async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
         let connection = self.connection(time).await?;
         Ok((send(&connection, time, operator::keys(&connection.client.client, &self.ensemble.layout)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
-    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<(Vec<String>, Option<String>)> {
+    async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
         let connection = self.connection(time).await?;
         let folder = self.ensemble.layout.folder(number);
