@@ -44,8 +44,7 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(Some(node));
             }
             // The write may arrive long before its answer. Meanwhile the node must not be cleaned up as expired.
-            self.registry
-                .change(lock, |record| record.needed = record.needed.max(Time::now().saturating_add(lock.ttl)));
+            self.registry.change(lock, |record| record.needed = record.needed.max(Time::after(lock.ttl)));
             if let Some(node) = self.service.update(lock, &node, &node.entry.renewed(lock)).await? {
                 return Ok(Some(node));
             }
@@ -68,7 +67,7 @@ impl<S: Service> CoordinatedStore<S> {
         let settled = record.doubt.is_none_or(|since| self.service.is_settled(since));
         self.registry.remove_if(lock, |record| {
             record.has_no_node();
-            record.needed = record.needed.min(Time::now().saturating_add(lock.ttl));
+            record.needed = record.needed.min(Time::after(lock.ttl));
             settled
         });
         Ok(Released { held: held || self.is_saved(lock).await?, settled })
@@ -136,7 +135,7 @@ impl<S: Service> CoordinatedStore<S> {
     /// A node stays while its result is unsaved, because it keeps others from repeating the work.
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save.filter(|_| !is_mark(lock.key)) {
-            self.registry.change(lock, |record| record.needed = Time::now().saturating_add(save.keep));
+            self.registry.change(lock, |record| record.needed = Time::after(save.keep));
         }
     }
 }

@@ -97,7 +97,7 @@ impl Registry {
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (Attempt<'a>, Record) {
         let mut state = self.0.lock();
         let record = state.records.entry(id(lock)).or_default();
-        record.needed = Time::now().saturating_add(lock.ttl);
+        record.needed = Time::after(lock.ttl);
         record.timeout = lock.timeout;
         record.ttl = lock.ttl;
         record.attempts += 1;

@@ -128,7 +128,7 @@ impl Leases {
         let found = self.read_hour(time).await?;
         seen.take_if(|seen| seen.revision != found.revision || seen.number != found.number);
         let Hour { number: mut hour, revision, first_seen } = *seen.get_or_insert(found);
-        if revision == 0 || Time::now().saturating_since(first_seen).as_secs() >= HOUR.unsigned_abs() {
+        if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
             let lease = self.grant(HOUR, time).await?.id;
             let success = vec![
                 Op::put(self.layout.hour().key, String::new(), lease),

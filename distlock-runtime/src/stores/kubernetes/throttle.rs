@@ -1,24 +1,24 @@
 //! Keeps to the `Retry-After` of a server that is overloaded.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, StatusCode};
 
 use crate::clock::Time;
+use crate::sync::Mutex;
 
 const SHORTEST: Duration = Duration::from_secs(1);
 
 /// A wrong header must not stop all locks for longer.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// Until when all requests pause, in nanoseconds.
+/// Until when all requests pause.
 #[derive(Default)]
-pub(super) struct Throttle(AtomicU64);
+pub(super) struct Throttle(Mutex<Time>);
 
 impl Throttle {
     pub(super) fn pause(&self) -> Duration {
-        Time::from_nanos(self.0.load(Ordering::Relaxed)).remaining()
+        self.0.lock().remaining()
     }
 
     pub(super) fn note(&self, status: StatusCode, headers: &HeaderMap) {
@@ -28,7 +28,8 @@ impl Throttle {
         if is_throttled {
             // The jitter keeps processes from returning all at once.
             let pause = retry_after(header.unwrap_or_default(), SystemTime::now()).mul_f64(1.0 + fastrand::f64() / 8.0);
-            self.0.fetch_max(Time::after(pause).as_nanos(), Ordering::Relaxed);
+            let mut until = self.0.lock();
+            *until = Time::after(pause).max(*until);
         }
     }
 }

@@ -68,9 +68,7 @@ impl Ensemble {
     /// Tries one server after the other. Two connections at once would take the session from each other.
     async fn connect(&self) -> Reply<Arc<Connection<Session>>> {
         // A server with an older state refuses the session for ever.
-        self.session
-            .lock()
-            .take_if(|(_, connected)| Time::now().saturating_since(*connected) > 2 * self.session_timeout);
+        self.session.lock().take_if(|(_, connected)| connected.age() > 2 * self.session_timeout);
         let (login, time) = (self.target.login().await?, self.target.connect_timeout);
         let connector = self.connector(login.as_ref())?;
         let hosts = &self.target.hosts;

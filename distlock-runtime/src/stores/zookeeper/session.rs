@@ -55,7 +55,7 @@ impl Session {
         session.wrote(&written?);
         match tried {
             // A follower says so of a local session. Ours is too young to have expired.
-            Err(Error::SessionExpired) if Time::now().saturating_since(connect_sent) < client.session_timeout() / 2 => {
+            Err(Error::SessionExpired) if connect_sent.age() < client.session_timeout() / 2 => {
                 Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
             }
             tried => tried.map(|()| session),
@@ -131,7 +131,7 @@ impl Session {
     /// How long ago a znode was written, by the leader's clock.
     pub(super) fn age(&self, stat: &Stat) -> Duration {
         let (then, answered) = *self.clock.lock();
-        let since = i64::try_from(Time::now().saturating_since(answered).as_millis()).unwrap_or_default();
+        let since = i64::try_from(answered.age().as_millis()).unwrap_or_default();
         Duration::from_millis((then + since - stat.mtime).try_into().unwrap_or_default())
     }
 }
