@@ -15,7 +15,7 @@ use super::messages::{Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnsw
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Http2, Stream, broken, read_into};
-use crate::stores::net::link::{Attempt, Connection, Link};
+use crate::stores::net::link::{Attempt, Link};
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 
@@ -29,9 +29,7 @@ const MOST_REPEATS: usize = 3;
 
 pub(super) struct Client {
     pub(super) target: Arc<Target>,
-    /// A key that the user may read.
-    probe: Range,
-    link: Link<Member>,
+    pub(super) link: Link<Member>,
     pub(super) runtime: Handle,
 }
 
@@ -49,15 +47,8 @@ enum Failure {
 
 impl Client {
     pub(super) fn new(target: Target, probe: Range, runtime: Handle) -> Client {
-        Client { target: Arc::new(target), probe, link: Link::new(), runtime }
-    }
-
-    pub(super) async fn connection(&self) -> Reply<Arc<Connection<Member>>> {
-        self.link.get(|attempt| self.begin(attempt)).await
-    }
-
-    fn begin(&self, attempt: Attempt<Member>) {
-        self.runtime.spawn(connect(attempt, self.target.clone(), self.probe.clone()));
+        let target = Arc::new(target);
+        Client { link: link(target.clone(), probe, runtime.clone()), target, runtime }
     }
 
     /// Reads a range in a transaction of its own.
@@ -79,7 +70,7 @@ impl Client {
         let body = frame(request);
         let mut repeats = 0..MOST_REPEATS;
         loop {
-            let connection = self.link.get_within(time, &self.target, |attempt| self.begin(attempt)).await?;
+            let connection = self.link.get_within(time).await?;
             let member = &connection.client;
             let mut answer = connection.within(time, member.call(path, body.clone())).await?;
             if answer.as_ref().is_err_and(Failure::needs_login) {
@@ -101,7 +92,7 @@ impl Client {
 
     /// Notifies `wakeup` of each message of some watches, the first of which says that one has begun.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
-        let connection = self.connection().await.ok()?;
+        let connection = self.link.get().await.ok()?;
         let (member, body) = (&connection.client, watches.iter().flat_map(frame).collect());
         let _counted = member.http.admit_watch()?;
         let (response, _open) =
@@ -118,6 +109,11 @@ impl Client {
         }
         None
     }
+}
+
+/// `probe` is a key that the user may read.
+pub(super) fn link(target: Arc<Target>, probe: Range, runtime: Handle) -> Link<Member> {
+    Link::new(target.to_string(), move |attempt| drop(runtime.spawn(connect(attempt, target.clone(), probe.clone()))))
 }
 
 async fn connect(attempt: Attempt<Member>, target: Arc<Target>, probe: Range) {

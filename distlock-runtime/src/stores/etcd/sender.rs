@@ -86,7 +86,7 @@ impl Sender {
         let connected = if batch.iter().all(|request| request.answer.is_closed()) {
             Ok(())
         } else {
-            self.client.connection().await.map(drop)
+            self.client.link.get().await.map(drop)
         };
         batch.retain(|request| !request.answer.is_closed());
         let answer = match connected {

@@ -75,7 +75,7 @@ impl Service for Etcd {
     }
 
     async fn connect(&self) -> Reply<()> {
-        self.client.connection().await.map(drop)
+        self.client.link.get().await.map(drop)
     }
 
     /// No key has this revision. etcd still needs its quorum, and checks the right and the space to write, unless the put is nested.

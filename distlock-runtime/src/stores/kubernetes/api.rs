@@ -17,7 +17,7 @@ use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
 use crate::stores::net::http2::{Broken, Response};
-use crate::stores::net::link::{Attempt, Link};
+use crate::stores::net::link::Link;
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
 use crate::task::IoThread;
@@ -38,9 +38,9 @@ pub(super) struct Kubernetes {
     /// The rules of our user, if the server has told them.
     pub(super) rules: Mutex<Option<Vec<Value>>>,
     token: Mutex<Option<(String, Time)>>,
-    link: Link<Client>,
+    pub(super) link: Link<Client>,
     throttle: Throttle,
-    thread: IoThread,
+    _thread: IoThread,
 }
 
 pub(super) struct Found {
@@ -75,11 +75,13 @@ impl Kubernetes {
         let thread =
             IoThread::start("distlock-kubernetes").map_err(|error| LockError::no_thread("the store", &error))?;
         let (rules, token, throttle) = Default::default();
-        Ok(Kubernetes { cluster, rules, token, link: Link::new(), throttle, thread })
-    }
-
-    pub(super) async fn open_link(&self) -> Reply<()> {
-        self.link.get(|attempt| self.begin(attempt)).await.map(drop)
+        let (target, runtime) = (cluster.target.clone(), thread.runtime.clone());
+        let link = Link::new(target.to_string(), move |attempt| {
+            let target = target.clone();
+            // The TLS handshake shows that a server is alive.
+            runtime.spawn(async move { target.serve(attempt, |stream| Client::open(stream, &target)).await });
+        });
+        Ok(Kubernetes { cluster, rules, token, link, throttle, _thread: thread })
     }
 
     /// Sends a request to the path of the Leases plus `rest`. Returns `None` if the Lease is missing, exists already or has changed.
@@ -96,7 +98,7 @@ impl Kubernetes {
     /// Notifies `wakeup` when a watch of the Lease has begun, and of each change. Returns the server's status when it ends, if there is one.
     pub(super) async fn watch_lease(&self, name: &str, wakeup: &Notify, time: Duration) -> Option<StatusCode> {
         sleep(self.throttle.pause()).await;
-        let connection = self.link.get(|attempt| self.begin(attempt)).await.ok()?;
+        let connection = self.link.get().await.ok()?;
         // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.
         let path = self.path(&format!("?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"));
         let request = self.request(&connection.client, &Method::GET, &path, time).await.ok()?;
@@ -134,7 +136,7 @@ impl Kubernetes {
         let mut time = call.time;
         loop {
             time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
-            let connection = self.link.get_within(time, &self.cluster.target, |attempt| self.begin(attempt)).await?;
+            let connection = self.link.get_within(time).await?;
             let request = self.request(&connection.client, &call.method, path, time).await?;
             let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
             // The server ends a connection after a 401. After an error of its own, another server may do better.
@@ -212,12 +214,6 @@ impl Kubernetes {
             (None, None) => return Ok(None),
         };
         Ok(Some(token.trim_start_matches('\u{feff}').trim().trim_start_matches("Bearer ").to_owned()))
-    }
-
-    /// The TLS handshake shows that a server is alive.
-    fn begin(&self, attempt: Attempt<Client>) {
-        let target = self.cluster.target.clone();
-        self.thread.runtime.spawn(async move { target.serve(attempt, |stream| Client::open(stream, &target)).await });
     }
 }
 

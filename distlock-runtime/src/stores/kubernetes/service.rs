@@ -108,7 +108,7 @@ impl Service for Kubernetes {
     }
 
     async fn connect(&self) -> Reply<()> {
-        self.open_link().await?;
+        self.link.get().await?;
         self.ping(&Lock { timeout: self.cluster.target.connect_timeout, ..Lock::new("", "", Duration::ZERO) }).await?;
         self.read_rights(None).await
     }

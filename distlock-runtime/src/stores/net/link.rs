@@ -13,7 +13,6 @@ use tokio::time::{sleep, timeout};
 
 use super::Reply;
 use super::reconnect::{Outcome, Reconnect, Usable};
-use super::target::Target;
 use crate::clock::Time;
 use crate::gauge::Gauge;
 use crate::store::StoreError;
@@ -29,6 +28,9 @@ const DRAIN: Duration = Duration::from_secs(60);
 const DRAIN_CHECK: Duration = Duration::from_millis(250);
 
 pub(crate) struct Link<C> {
+    /// That of all servers, for messages.
+    name: String,
+    begin: Box<dyn Fn(Attempt<C>) + Send + Sync>,
     attempt: Mutex<Reconnect<Connection<C>>>,
 }
 
@@ -56,19 +58,20 @@ enum Phase {
 }
 
 impl<C> Link<C> {
-    pub(crate) fn new() -> Link<C> {
-        Link { attempt: Mutex::new(Reconnect::new()) }
+    /// `begin` starts an attempt to connect.
+    pub(crate) fn new(name: String, begin: impl Fn(Attempt<C>) + Send + Sync + 'static) -> Link<C> {
+        Link { name, begin: Box::new(begin), attempt: Mutex::new(Reconnect::new()) }
     }
 
-    /// Returns the connection. If there is neither one nor an attempt, `begin` starts an attempt, which goes on without this future.
+    /// Returns the connection. If there is neither one nor an attempt, this starts an attempt, which goes on without this future.
     ///
     /// # Errors
     ///
     /// If it fails, nothing was sent.
-    pub(crate) async fn get(&self, begin: impl FnOnce(Attempt<C>)) -> Reply<Arc<Connection<C>>> {
+    pub(crate) async fn get(&self) -> Reply<Arc<Connection<C>>> {
         let (mut attempt, sender) = self.attempt.lock().join();
         if let Some(sender) = sender {
-            begin(Attempt(sender));
+            (self.begin)(Attempt(sender));
         }
         match attempt.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(Ok(connection))) => Ok(connection.clone()),
@@ -78,14 +81,9 @@ impl<C> Link<C> {
     }
 
     /// The same within a timeout.
-    pub(crate) async fn get_within(
-        &self,
-        time: Duration,
-        target: &Target,
-        begin: impl FnOnce(Attempt<C>),
-    ) -> Reply<Arc<Connection<C>>> {
-        let late = |_| Err(StoreError::transient(format!("{target} could not be connected to within {time:?}")));
-        timeout(time, self.get(begin)).await.unwrap_or_else(late)
+    pub(crate) async fn get_within(&self, time: Duration) -> Reply<Arc<Connection<C>>> {
+        let late = |_| Err(StoreError::transient(format!("{} could not be connected to within {time:?}", self.name)));
+        timeout(time, self.get()).await.unwrap_or_else(late)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View};
 use crate::stores::downloads::Downloads;
-use crate::stores::net::link::{Attempt, Connection, Link, Task};
+use crate::stores::net::link::{Connection, Link, Task};
 use crate::task;
 
 /// The end of a session is one transaction with all its paths. Above 1 MB, the servers can't read their own log.
@@ -39,20 +39,15 @@ pub(super) struct ZooKeeper {
 
 impl ZooKeeper {
     pub(super) fn new(ensemble: Ensemble) -> ZooKeeper {
-        ZooKeeper { ensemble: Arc::new(ensemble), link: Link::new(), downloads: Downloads::default() }
-    }
-
-    fn begin(&self, attempt: Attempt<Session>) {
+        let ensemble = Arc::new(ensemble);
+        let served = ensemble.clone();
         // Without a thread, the attempt is dropped, and its callers hear of that.
-        drop(task::start("distlock-zookeeper", self.ensemble.clone().serve(attempt)));
-    }
-
-    async fn connection(&self, time: Duration) -> Reply<Arc<Connection<Session>>> {
-        self.link.get_within(time, &self.ensemble.target, |attempt| self.begin(attempt)).await
+        let begin = move |attempt| drop(task::start("distlock-zookeeper", served.clone().serve(attempt)));
+        ZooKeeper { link: Link::new(ensemble.target.to_string(), begin), ensemble, downloads: Downloads::default() }
     }
 
     async fn call<'a>(&'a self, lock: &'a Lock<'a>) -> Reply<Call<'a>> {
-        Ok(Call { store: self, connection: self.connection(lock.timeout).await?, lock })
+        Ok(Call { store: self, connection: self.link.get_within(lock.timeout).await?, lock })
     }
 
     async fn change(&self, lock: &Lock<'_>, node: &Node, entry: Option<&Entry>) -> Reply<Option<Node>> {
@@ -68,7 +63,7 @@ impl ZooKeeper {
     /// A session lives only while it has a connection, also if no call needs one.
     async fn stay_connected(&self) {
         loop {
-            if let Ok(connection) = self.link.get(|attempt| self.begin(attempt)).await {
+            if let Ok(connection) = self.link.get().await {
                 connection.closed().await;
             }
             sleep(Duration::from_millis(fastrand::u64(250..750))).await;
@@ -77,7 +72,7 @@ impl ZooKeeper {
 
     async fn sweep(&self) {
         for number in (0..=u8::MAX).cycle().skip(fastrand::usize(..256)) {
-            if let Ok(connection) = self.connection(SWEEP_PAUSE).await
+            if let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await
                 && let Err(error) = results::sweep(&connection.client, &self.ensemble.layout.folder(number)).await
             {
                 debug!(target: "distlock", %error, "expired results were not deleted");
@@ -106,12 +101,12 @@ impl Service for ZooKeeper {
     }
 
     async fn connect(&self) -> Reply<()> {
-        self.link.get(|attempt| self.begin(attempt)).await.map(drop)
+        self.link.get().await.map(drop)
     }
 
     /// A check goes through the quorum as a write does.
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
-        let connection = self.connection(lock.timeout).await?;
+        let connection = self.link.get_within(lock.timeout).await?;
         let check = async {
             let mut writer = connection.client.client.new_multi_writer();
             writer.add_check_version(&self.ensemble.layout.results(), -1)?;
@@ -170,7 +165,7 @@ impl Service for ZooKeeper {
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
-        let connection = self.connection(time).await?;
+        let connection = self.link.get_within(time).await?;
         let client = &connection.client.client;
         let read = async {
             match join(client.sync("/"), client.get_data(&self.ensemble.layout.base())).await {
@@ -185,7 +180,7 @@ impl Service for ZooKeeper {
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
-        let connection = self.connection(time).await?;
+        let connection = self.link.get_within(time).await?;
         let (session, path, data) = (&connection.client, self.ensemble.layout.base(), new.value.to_string());
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
@@ -206,7 +201,7 @@ impl Service for ZooKeeper {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let connection = self.connection(lock.timeout).await?;
+        let connection = self.link.get_within(lock.timeout).await?;
         send(&connection, lock.timeout, results::forget(&connection.client, &self.ensemble.layout.result(lock.key).1))
             .await
     }
@@ -218,21 +213,21 @@ impl Service for ZooKeeper {
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
-        let connection = self.connection(time).await?;
+        let connection = self.link.get_within(time).await?;
         Ok((send(&connection, time, operator::keys(&connection.client.client, &self.ensemble.layout)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
-        let connection = self.connection(time).await?;
+        let connection = self.link.get_within(time).await?;
         let folder = self.ensemble.layout.folder(number);
         let keys = send(&connection, time, operator::results(&connection.client.client, &folder)).await?;
         Ok((keys, number.checked_add(1).map(|next| next.to_string())))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
-        match self.connection(time).await {
+        match self.link.get_within(time).await {
             Ok(connection) => operator::diagnose(&connection.client, &self.ensemble, time).await,
             Err(error) => vec![Finding::error("connection", error.to_string(), "check the network and the servers")],
         }
@@ -240,7 +235,7 @@ impl Service for ZooKeeper {
 
     /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it runs there.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
-        let Ok(connection) = self.connection(lock.timeout).await else { return };
+        let Ok(connection) = self.link.get_within(lock.timeout).await else { return };
         let Session { client, runtime, .. } = &connection.client;
         let watching = runtime.spawn(watch(client.clone(), self.ensemble.layout.parent(lock.key), wakeup.clone()));
         let _task = Task::of(&watching);
