@@ -70,19 +70,18 @@ impl Client {
         let body = frame(request);
         let mut repeats = 0..MOST_REPEATS;
         loop {
-            let connection = self.link.get_within(time).await?;
-            let member = &connection.client;
-            let mut answer = connection.within(time, member.call(path, body.clone())).await?;
+            let member = self.link.get_within(time).await?;
+            let mut answer = member.within(time, member.call(path, body.clone())).await?;
             if answer.as_ref().is_err_and(Failure::needs_login) {
-                let logged_in = connection.within(time, member.log_in(&self.target)).await;
+                let logged_in = member.within(time, member.log_in(&self.target)).await;
                 logged_in.and_then(|logged_in| logged_in).map_err(StoreError::nothing_done)?;
-                answer = connection.within(time, member.call(path, body.clone())).await?;
+                answer = member.within(time, member.call(path, body.clone())).await?;
             }
             let is_unprocessed = matches!(&answer, Err(Failure::Broken(Broken { is_unprocessed: true, .. })));
             let answer = answer.map_err(|failure| failure.explain(&member.name));
             if answer.as_ref().is_err_and(StoreError::is_unanswered) {
                 // The member may have lost its quorum.
-                connection.retire();
+                member.retire();
             }
             if !is_unprocessed || repeats.next().is_none() {
                 return answer;
@@ -92,8 +91,8 @@ impl Client {
 
     /// Notifies `wakeup` of each message of some watches, the first of which says that one has begun.
     pub(super) async fn watch(&self, watches: &[WatchRequest], wakeup: &Notify) -> Option<()> {
-        let connection = self.link.get().await.ok()?;
-        let (member, body) = (&connection.client, watches.iter().flat_map(frame).collect());
+        let member = self.link.get().await.ok()?;
+        let body = watches.iter().flat_map(frame).collect();
         let _counted = member.http.admit_watch()?;
         let (response, _open) =
             member.http.send(member.request("/etcdserverpb.Watch/Watch"), body, false).await.ok()?;

@@ -101,8 +101,8 @@ impl Kubernetes {
         let connection = self.link.get().await.ok()?;
         // With the version 0, the server's cache begins the watch before it answers. So no change after that answer is missed.
         let path = self.path(&format!("?watch=1&resourceVersion=0&fieldSelector=metadata.name%3D{name}"));
-        let request = self.request(&connection.client, &Method::GET, &path, time).await.ok()?;
-        let (status, headers) = connection.client.watch(request, || wakeup.notify_one()).await?;
+        let request = self.request(&connection, &Method::GET, &path, time).await.ok()?;
+        let (status, headers) = connection.watch(request, || wakeup.notify_one()).await?;
         self.throttle.note(status, &headers);
         Some(status)
     }
@@ -137,8 +137,8 @@ impl Kubernetes {
         loop {
             time -= self.keep_to_retry_after(call.is_of_holder, time).await?;
             let connection = self.link.get_within(time).await?;
-            let request = self.request(&connection.client, &call.method, path, time).await?;
-            let response = connection.within(time, connection.client.call(request, call.body.clone())).await?;
+            let request = self.request(&connection, &call.method, path, time).await?;
+            let response = connection.within(time, connection.call(request, call.body.clone())).await?;
             // The server ends a connection after a 401. After an error of its own, another server may do better.
             let is_usable = |status: StatusCode| status != StatusCode::UNAUTHORIZED && !status.is_server_error();
             if !response.as_ref().is_ok_and(|response| is_usable(response.status())) {

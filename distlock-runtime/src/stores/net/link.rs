@@ -1,5 +1,6 @@
 //! One connection for all runtimes, which is replaced when it breaks. A thread of the store drives it, so no caller can block it.
 
+use std::ops::Deref;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,8 +38,9 @@ pub(crate) struct Link<C> {
 /// An attempt to connect, which callers wait for.
 pub(crate) struct Attempt<C>(watch::Sender<Outcome<Connection<C>>>);
 
+/// Dereferences to its client.
 pub(crate) struct Connection<C> {
-    pub(crate) client: C,
+    inner: C,
     /// Such as `etcd at host:2379`.
     pub(crate) name: String,
     /// When the first request after the last answer was sent.
@@ -104,6 +106,14 @@ impl<C> Attempt<C> {
     }
 }
 
+impl<C> Deref for Connection<C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.inner
+    }
+}
+
 impl<C> Usable for Connection<C> {
     fn is_usable(&self) -> bool {
         *self.phase.borrow() == Phase::Open
@@ -111,9 +121,9 @@ impl<C> Usable for Connection<C> {
 }
 
 impl<C> Connection<C> {
-    pub(crate) fn new(client: C, name: String) -> Arc<Connection<C>> {
+    pub(crate) fn new(inner: C, name: String) -> Arc<Connection<C>> {
         let (phase, requests, pins) = Default::default();
-        Arc::new(Connection { client, name, silent_since: u64::MAX.into(), phase, requests, pins })
+        Arc::new(Connection { inner, name, silent_since: u64::MAX.into(), phase, requests, pins })
     }
 
     /// Awaits a request. If nothing at all is answered for that long, the connection is retired, and the next one goes to another server.

@@ -52,7 +52,7 @@ impl Ensemble {
             Ok(connection) => connection,
             Err(error) => return attempt.fail(error),
         };
-        let mut state = connection.client.client.state_watcher();
+        let mut state = connection.client.state_watcher();
         let disconnected = pin!(async {
             while state.state() == SessionState::SyncConnected {
                 state.changed().await;

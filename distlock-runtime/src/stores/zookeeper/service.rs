@@ -73,7 +73,7 @@ impl ZooKeeper {
     async fn sweep(&self) {
         for number in (0..=u8::MAX).cycle().skip(fastrand::usize(..256)) {
             if let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await
-                && let Err(error) = results::sweep(&connection.client, &self.ensemble.layout.folder(number)).await
+                && let Err(error) = results::sweep(&connection, &self.ensemble.layout.folder(number)).await
             {
                 debug!(target: "distlock", %error, "expired results were not deleted");
             }
@@ -108,7 +108,7 @@ impl Service for ZooKeeper {
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
         let connection = self.link.get_within(lock.timeout).await?;
         let check = async {
-            let mut writer = connection.client.client.new_multi_writer();
+            let mut writer = connection.client.new_multi_writer();
             writer.add_check_version(&self.ensemble.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
@@ -166,7 +166,7 @@ impl Service for ZooKeeper {
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
         let connection = self.link.get_within(time).await?;
-        let client = &connection.client.client;
+        let client = &connection.client;
         let read = async {
             match join(client.sync("/"), client.get_data(&self.ensemble.layout.base())).await {
                 (Ok(()), Err(Error::NoNode)) => Ok(None),
@@ -181,7 +181,7 @@ impl Service for ZooKeeper {
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
         let connection = self.link.get_within(time).await?;
-        let (session, path, data) = (&connection.client, self.ensemble.layout.base(), new.value.to_string());
+        let (session, path, data) = (&connection, self.ensemble.layout.base(), new.value.to_string());
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
                 Some(version) => session.client.set_data(&path, data.as_bytes(), Some(version)).await.map(drop),
@@ -202,19 +202,18 @@ impl Service for ZooKeeper {
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
         let connection = self.link.get_within(lock.timeout).await?;
-        send(&connection, lock.timeout, results::forget(&connection.client, &self.ensemble.layout.result(lock.key).1))
-            .await
+        send(&connection, lock.timeout, results::forget(&connection, &self.ensemble.layout.result(lock.key).1)).await
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
         let (call, (_, path)) = (self.call(lock).await?, self.ensemble.layout.result(lock.key));
-        let bytes = call.send(results::length(&call.connection.client, &path)).await?;
+        let bytes = call.send(results::length(&call.connection, &path)).await?;
         Ok(call.download(bytes).await?.map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
         let connection = self.link.get_within(time).await?;
-        Ok((send(&connection, time, operator::keys(&connection.client.client, &self.ensemble.layout)).await?, None))
+        Ok((send(&connection, time, operator::keys(&connection.client, &self.ensemble.layout)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
@@ -222,13 +221,13 @@ impl Service for ZooKeeper {
         let number: u8 = cursor.parse().unwrap_or_default();
         let connection = self.link.get_within(time).await?;
         let folder = self.ensemble.layout.folder(number);
-        let keys = send(&connection, time, operator::results(&connection.client.client, &folder)).await?;
+        let keys = send(&connection, time, operator::results(&connection.client, &folder)).await?;
         Ok((keys, number.checked_add(1).map(|next| next.to_string())))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
         match self.link.get_within(time).await {
-            Ok(connection) => operator::diagnose(&connection.client, &self.ensemble, time).await,
+            Ok(connection) => operator::diagnose(&connection, &self.ensemble, time).await,
             Err(error) => vec![Finding::error("connection", error.to_string(), "check the network and the servers")],
         }
     }
@@ -236,8 +235,11 @@ impl Service for ZooKeeper {
     /// The crate's watcher panics if it is polled after its connection's runtime has ended. So it runs there.
     async fn watch(&self, lock: &Lock<'_>, wakeup: &Arc<Notify>) {
         let Ok(connection) = self.link.get_within(lock.timeout).await else { return };
-        let Session { client, runtime, .. } = &connection.client;
-        let watching = runtime.spawn(watch(client.clone(), self.ensemble.layout.parent(lock.key), wakeup.clone()));
+        let watching = connection.runtime.spawn(watch(
+            connection.client.clone(),
+            self.ensemble.layout.parent(lock.key),
+            wakeup.clone(),
+        ));
         let _task = Task::of(&watching);
         drop(watching.await);
     }
@@ -272,7 +274,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     fn nodes(&self) -> Nodes<'_> {
-        Nodes { session: &self.connection.client, layout: &self.store.ensemble.layout, lock: self.lock }
+        Nodes { session: &self.connection, layout: &self.store.ensemble.layout, lock: self.lock }
     }
 
     async fn view(&self, has_written: bool) -> Reply<View> {
@@ -284,13 +286,13 @@ impl Call<'_> {
     async fn download(&self, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
         let (_, path) = self.store.ensemble.layout.result(self.lock.key);
-        let read = self.send(results::read(&self.connection.client, &path));
+        let read = self.send(results::read(&self.connection, &path));
         Box::pin(self.store.downloads.run(bytes, self.lock.timeout, read)).await
     }
 
     /// Sends a write. One that begins a lease counts only if the session outlasts that.
     async fn write<T>(&self, entry: Option<&Entry>, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
-        let (session, sent) = (&self.connection.client, Time::now());
+        let (session, sent) = (&self.connection, Time::now());
         let ttl = entry.filter(|entry| entry.state == State::Holds).map(|entry| entry.ttl);
         ttl.map_or(Ok(()), |ttl| session.check(ttl))?;
         let written = self.send(request).await?;

@@ -97,12 +97,11 @@ impl Session {
 
     /// Returns when the leader can't be reached. No heartbeat waits for an earlier one, so a slow server lags only by its latency.
     pub(super) async fn send_heartbeats(connection: &Connection<Session>, time: Duration) {
-        let session = &connection.client;
         let heartbeat = async |()| {
             let sent = Time::now();
             // After a timeout, a busy connection stays open, and a silent one is retired.
-            let Ok(answer) = connection.within(time, session.client.sync("/")).await else { return Ok(()) };
-            answer.map(|()| session.liveness.lock().answered(sent, Time::now()))
+            let Ok(answer) = connection.within(time, connection.client.sync("/")).await else { return Ok(()) };
+            answer.map(|()| connection.liveness.lock().answered(sent, Time::now()))
         };
         let beats = stream::repeat(HEARTBEAT).then(sleep).map(Ok);
         drop(beats.try_for_each_concurrent(MOST_HEARTBEATS, heartbeat).await);
