@@ -83,7 +83,8 @@ impl Ensemble {
                 match handshake(time, self.connect_to(&address, &name, connector.clone())).await.ok_or_else(late) {
                     // From here on the crate has a task, which ends only with this thread. So no other server is tried.
                     Ok(Ok(client)) => {
-                        let opened = handshake(time, Session::open(client, sent, login.is_some(), &self.layout)).await;
+                        let opened =
+                            handshake(time, Session::open(client, sent, login.is_some(), self.layout.clone())).await;
                         let session = opened.ok_or_else(late)?.map_err(|error| explain(error, &name))?;
                         return Ok(Connection::new(session, name));
                     }

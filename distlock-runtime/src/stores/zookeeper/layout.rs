@@ -15,6 +15,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/');
 const LONGEST_NAME: usize = 200;
 const CUT: &str = "%~";
 
+#[derive(Clone)]
 pub(super) struct Layout {
     pub(super) root: String,
 }
@@ -50,12 +51,14 @@ impl Layout {
         format!("{}/{number:02x}", self.results())
     }
 
-    /// The folder and the path of a result.
-    pub(super) fn result(&self, key: &str) -> (String, String) {
-        let folder = self.folder(Sha256::digest(key).first().copied().unwrap_or_default());
+    /// The folder of a key's result.
+    pub(super) fn folder_of(&self, key: &str) -> String {
+        self.folder(Sha256::digest(key).first().copied().unwrap_or_default())
+    }
+
+    pub(super) fn result(&self, key: &str) -> String {
         // A list has to tell the key from the name. No session owns a result, so that name may be long.
-        let path = format!("{folder}/{}", if is_listed(key) { escaped(key) } else { name(key) });
-        (folder, path)
+        format!("{}/{}", self.folder_of(key), if is_listed(key) { escaped(key) } else { name(key) })
     }
 
     pub(super) fn base(&self) -> String {

@@ -5,7 +5,7 @@ use zookeeper_client::{CreateMode, Error, MultiReadResult, MultiWriteResult, Sta
 
 use super::batches::Operation::{Create, Delete, SetData};
 use super::batches::Written;
-use super::layout::{Layout, parent_data};
+use super::layout::parent_data;
 use super::results;
 use super::session::Session;
 use crate::store::{Lock, SHORT_RESULT};
@@ -19,7 +19,6 @@ const CHUNK: usize = 500;
 
 pub(super) struct Nodes<'a> {
     pub(super) session: &'a Session,
-    pub(super) layout: &'a Layout,
     pub(super) lock: &'a Lock<'a>,
 }
 
@@ -27,7 +26,7 @@ impl Nodes<'_> {
     /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag behind. After a write of this session, it
     /// doesn't.
     pub(super) async fn read(&self, has_written: bool) -> Result<(View, Option<usize>), Error> {
-        let (client, parent) = (&self.session.client, self.layout.parent(self.lock.key));
+        let (client, parent) = (&self.session.client, self.session.layout.parent(self.lock.key));
         let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.get_children(&parent));
         if let Some(synced) = synced {
             synced.await?;
@@ -45,7 +44,7 @@ impl Nodes<'_> {
         let mut found = self.get_all(&paths).await?;
         let owns_container = may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
         // The result comes last. A holder that is gone by then has saved it.
-        let result = self.result_length().await?;
+        let result = if self.lock.idempotent { self.session.result_length(self.lock.key).await? } else { None };
         let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
             let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
@@ -56,14 +55,6 @@ impl Nodes<'_> {
         // That is the order of the sequence numbers, until these overflow.
         nodes.sort_by_key(|node| node.created);
         Ok((View { nodes, result: None, container: stat.map(|_| Container::default()) }, result))
-    }
-
-    /// The bytes of an idempotent lock's result, if the server has one, expired or not.
-    pub(super) async fn result_length(&self) -> Result<Option<usize>, Error> {
-        if !self.lock.idempotent {
-            return Ok(None);
-        }
-        results::length(self.session, &self.layout.result(self.lock.key).1).await
     }
 
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
@@ -87,8 +78,12 @@ impl Nodes<'_> {
     pub(super) async fn create_first(&self, entry: &Entry) -> Result<Option<Node>, Error> {
         let (session, key) = (self.session, self.lock.key);
         let operations = vec![
-            Create(self.layout.parent(key), parent_data(key).to_vec(), session.options(CreateMode::Container)),
-            Create(self.layout.new_node(key), entry.encode().into(), session.options(CreateMode::EphemeralSequential)),
+            Create(session.layout.parent(key), parent_data(key).to_vec(), session.options(CreateMode::Container)),
+            Create(
+                session.layout.new_node(key),
+                entry.encode().into(),
+                session.options(CreateMode::EphemeralSequential),
+            ),
         ];
         match session.batches.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
@@ -111,7 +106,11 @@ impl Nodes<'_> {
         let (data, options) = (entry.encode(), self.session.options(CreateMode::EphemeralSequential));
         for _ in 0..FORMS {
             if has_parent {
-                match self.session.client.create(&self.layout.new_node(self.lock.key), data.as_bytes(), &options).await
+                match self
+                    .session
+                    .client
+                    .create(&self.session.layout.new_node(self.lock.key), data.as_bytes(), &options)
+                    .await
                 {
                     Err(Error::NoNode) => {}
                     created => return created.map(|(stat, _)| self.session.wrote(&stat)),
@@ -129,7 +128,6 @@ impl Nodes<'_> {
     /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to take its container along: in the same
     /// step if it seems to be the last one, and otherwise by the next request.
     pub(super) async fn change(&self, node: &Node, entry: Option<&Entry>) -> Result<Option<Node>, Error> {
-        let (folder, _) = self.layout.result(self.lock.key);
         let leaves_container = node.owns_container && entry.is_none();
         let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
         for _ in 0..FORMS {
@@ -144,7 +142,8 @@ impl Nodes<'_> {
                 Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
                 Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
                 Err(OperationFailed { source: Error::NoNode, .. }) => {
-                    results::create_folder(self.session, &folder).await?;
+                    let folder = self.session.layout.folder_of(self.lock.key);
+                    self.session.client.mkdir(&folder, &self.session.options(CreateMode::Persistent)).await?;
                 }
                 Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth | Error::BadVersion, .. })
                     if deletes_parent =>
@@ -160,7 +159,7 @@ impl Nodes<'_> {
     /// Looks at the container once more, because another znode may have taken its place. The caller doesn't wait for that.
     fn delete_parent_if_empty(&self) {
         let client = self.session.client.clone();
-        let parent = self.layout.parent(self.lock.key);
+        let parent = self.session.layout.parent(self.lock.key);
         let mark = parent_data(self.lock.key).to_vec();
         self.session.runtime.spawn(async move {
             let (data, stat) = client.get_data(&parent).await?;
@@ -182,16 +181,16 @@ impl Nodes<'_> {
             None => Delete(node.name.clone(), version),
         }];
         if let Some(save) = &self.lock.save {
-            let (path, data) = (self.layout.result(key).1, results::encode(save));
+            let (path, data) = (session.layout.result(key), results::encode(save));
             let persistent = || session.options(CreateMode::Persistent);
             operations.push(if has_result { SetData(path, data, None) } else { Create(path, data, persistent()) });
             if entry.is_some() {
                 // A deletion wakes the waiters. Nobody ever sees this znode.
-                let signal = self.layout.new_node(key);
+                let signal = session.layout.new_node(key);
                 operations.extend([Create(signal.clone(), Vec::new(), persistent()), Delete(signal, None)]);
             }
         }
-        operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
+        operations.extend(deletes_parent.then(|| Delete(session.layout.parent(key), Some(0))));
         if entry.is_none() && self.lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
             session.batches.write_in_batch(operations).await
         } else {

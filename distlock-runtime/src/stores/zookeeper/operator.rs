@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use zookeeper_client::{Client, Error};
+use zookeeper_client::Error;
 
 use super::connect::Ensemble;
-use super::layout::{Layout, key_of};
+use super::layout::key_of;
 use super::session::Session;
 use crate::store::Finding;
 use crate::stores::coordination::Listed;
@@ -16,7 +16,7 @@ use crate::stores::net::target::Target;
 use crate::stores::net::url::Host;
 
 /// ZooKeeper lists the children of a znode only all at once.
-pub(super) async fn keys(client: &Client, layout: &Layout) -> Result<Vec<Listed>, Error> {
+pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec<Listed>, Error> {
     client.sync("/").await?;
     let mut keys = Vec::new();
     for name in client.list_children(&layout.root).await? {
@@ -37,8 +37,9 @@ pub(super) async fn keys(client: &Client, layout: &Layout) -> Result<Vec<Listed>
 }
 
 /// Lists the keys of the results in a folder, unless their names were cut.
-pub(super) async fn results(client: &Client, folder: &str) -> Result<Vec<String>, Error> {
-    let (synced, listed) = (client.sync("/"), client.list_children(folder));
+pub(super) async fn results(Session { client, layout, .. }: &Session, number: u8) -> Result<Vec<String>, Error> {
+    let folder = layout.folder(number);
+    let (synced, listed) = (client.sync("/"), client.list_children(&folder));
     synced.await?;
     match listed.await {
         Err(Error::NoNode) => Ok(Vec::new()),

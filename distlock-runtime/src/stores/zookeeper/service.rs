@@ -13,8 +13,8 @@ use super::connect::Ensemble;
 use super::errors::explain;
 use super::liveness::MARGIN;
 use super::nodes::Nodes;
+use super::operator;
 use super::session::Session;
-use super::{operator, results};
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, State, Stored, View};
@@ -73,7 +73,7 @@ impl ZooKeeper {
     async fn sweep(&self) {
         for number in (0..=u8::MAX).cycle().skip(fastrand::usize(..256)) {
             if let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await
-                && let Err(error) = results::sweep(&connection, &self.ensemble.layout.folder(number)).await
+                && let Err(error) = connection.sweep(number).await
             {
                 debug!(target: "distlock", %error, "expired results were not deleted");
             }
@@ -109,7 +109,7 @@ impl Service for ZooKeeper {
         let connection = self.link.get_within(lock.timeout).await?;
         let check = async {
             let mut writer = connection.client.new_multi_writer();
-            writer.add_check_version(&self.ensemble.layout.results(), -1)?;
+            writer.add_check_version(&connection.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
         let answer = send(&connection, lock.timeout, check).await;
@@ -126,7 +126,7 @@ impl Service for ZooKeeper {
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
         let call = self.call(lock).await?;
         let result_length = async || {
-            if lock.idempotent { call.send(call.nodes().result_length()).await } else { Ok(None) }
+            if lock.idempotent { call.send(call.connection.result_length(lock.key)).await } else { Ok(None) }
         };
         // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
         let bytes = result_length().await.map_err(StoreError::nothing_done)?;
@@ -168,7 +168,7 @@ impl Service for ZooKeeper {
         let connection = self.link.get_within(time).await?;
         let client = &connection.client;
         let read = async {
-            match join(client.sync("/"), client.get_data(&self.ensemble.layout.base())).await {
+            match join(client.sync("/"), client.get_data(&connection.layout.base())).await {
                 (Ok(()), Err(Error::NoNode)) => Ok(None),
                 (synced, found) => synced.and(found).map(Some),
             }
@@ -181,7 +181,7 @@ impl Service for ZooKeeper {
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
         let connection = self.link.get_within(time).await?;
-        let (session, path, data) = (&connection, self.ensemble.layout.base(), new.value.to_string());
+        let (session, path, data) = (&connection, connection.layout.base(), new.value.to_string());
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
                 Some(version) => session.client.set_data(&path, data.as_bytes(), Some(version)).await.map(drop),
@@ -202,26 +202,25 @@ impl Service for ZooKeeper {
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
         let connection = self.link.get_within(lock.timeout).await?;
-        send(&connection, lock.timeout, results::forget(&connection, &self.ensemble.layout.result(lock.key).1)).await
+        send(&connection, lock.timeout, connection.forget(lock.key)).await
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let (call, (_, path)) = (self.call(lock).await?, self.ensemble.layout.result(lock.key));
-        let bytes = call.send(results::length(&call.connection, &path)).await?;
+        let call = self.call(lock).await?;
+        let bytes = call.send(call.connection.result_length(lock.key)).await?;
         Ok(call.download(bytes).await?.map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
         let connection = self.link.get_within(time).await?;
-        Ok((send(&connection, time, operator::keys(&connection.client, &self.ensemble.layout)).await?, None))
+        Ok((send(&connection, time, operator::keys(&connection)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
         let connection = self.link.get_within(time).await?;
-        let folder = self.ensemble.layout.folder(number);
-        let keys = send(&connection, time, operator::results(&connection.client, &folder)).await?;
+        let keys = send(&connection, time, operator::results(&connection, number)).await?;
         Ok((keys, number.checked_add(1).map(|next| next.to_string())))
     }
 
@@ -237,7 +236,7 @@ impl Service for ZooKeeper {
         let Ok(connection) = self.link.get_within(lock.timeout).await else { return };
         let watching = connection.runtime.spawn(watch(
             connection.client.clone(),
-            self.ensemble.layout.parent(lock.key),
+            connection.layout.parent(lock.key),
             wakeup.clone(),
         ));
         let _task = Task::of(&watching);
@@ -274,7 +273,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     fn nodes(&self) -> Nodes<'_> {
-        Nodes { session: &self.connection, layout: &self.store.ensemble.layout, lock: self.lock }
+        Nodes { session: &self.connection, lock: self.lock }
     }
 
     async fn view(&self, has_written: bool) -> Reply<View> {
@@ -285,8 +284,7 @@ impl Call<'_> {
     /// Reads the result, if the server has one of some `bytes`.
     async fn download(&self, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
-        let (_, path) = self.store.ensemble.layout.result(self.lock.key);
-        let read = self.send(results::read(&self.connection, &path));
+        let read = self.send(self.connection.result(self.lock.key));
         Box::pin(self.store.downloads.run(bytes, self.lock.timeout, read)).await
     }
 

@@ -25,6 +25,7 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) runtime: Handle,
     pub(super) batches: Arc<Batches>,
+    pub(super) layout: Layout,
     has_login: bool,
     liveness: Mutex<Liveness>,
     /// The leader's time of the last write, in milliseconds, and when that was answered.
@@ -37,17 +38,24 @@ impl Session {
         client: Client,
         connect_sent: Time,
         has_login: bool,
-        layout: &Layout,
+        layout: Layout,
     ) -> Result<Session, Error> {
         let liveness = Mutex::new(Liveness::new(connect_sent, client.session_timeout()));
         let batches = Batches::new(client.clone(), Handle::current());
-        let session =
-            Session { client, runtime: Handle::current(), batches, has_login, liveness, clock: Mutex::default() };
-        let (client, results) = (&session.client, layout.results());
+        let session = Session {
+            client,
+            runtime: Handle::current(),
+            batches,
+            layout,
+            has_login,
+            liveness,
+            clock: Mutex::default(),
+        };
+        let (client, results) = (&session.client, session.layout.results());
         let write = || join(client.set_data(&results, &[], None), session.try_ephemeral(&results));
         let (written, tried) = match write().await {
             (Err(Error::NoNode), _) => {
-                session.create_root(layout).await?;
+                session.create_root().await?;
                 write().await
             }
             answers => answers,
@@ -73,8 +81,8 @@ impl Session {
 
     /// Creates the root with its folder of results. The server checks the right to create a znode before it sees that it exists, so this
     /// goes upwards only as far as znodes are missing.
-    async fn create_root(&self, layout: &Layout) -> Result<(), Error> {
-        let options = self.options(CreateMode::Persistent);
+    async fn create_root(&self) -> Result<(), Error> {
+        let (layout, options) = (&self.layout, self.options(CreateMode::Persistent));
         let create = async |path: &str| match self.client.create(path, &[], &options).await {
             Ok(_) | Err(Error::NodeExists) => Ok(()),
             Err(error) => Err(error),
