@@ -39,7 +39,9 @@ use super::notes::Notes;
 use super::wait::waiters::Waiters;
 use crate::LockError;
 use crate::error::invalid;
-use crate::store::Store;
+use crate::store::{Store, StoreError};
+
+type Outcome<T> = Result<T, StoreError>;
 
 /// Keeps locks in PostgreSQL.
 struct PostgresStore {

@@ -3,19 +3,20 @@
 use tokio_postgres::types::FromSqlOwned;
 use tokio_postgres::{Error, Row};
 
+use super::Outcome;
 use crate::store::StoreError;
 
 /// The row that a server answers with.
 pub(super) struct Answered<'a>(pub(super) Option<&'a Row>);
 
 impl Answered<'_> {
-    pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Result<Option<T>, StoreError> {
+    pub(super) fn get<T: FromSqlOwned>(&self, column: &str) -> Outcome<Option<T>> {
         self.0.map_or(Ok(None), |row| row.try_get(column).map_err(unexpected))
     }
 }
 
 /// The first column of all rows.
-pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>, StoreError> {
+pub(super) fn column<T: FromSqlOwned>(rows: &[Row]) -> Outcome<Vec<T>> {
     rows.iter().map(|row| row.try_get(0).map_err(unexpected)).collect()
 }
 

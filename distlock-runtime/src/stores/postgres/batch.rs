@@ -6,9 +6,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_postgres::Row;
 
+use super::Outcome;
 use super::connection::Connection;
 use super::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
-use super::queries::Query;
+use super::queries::{Query, Rows};
 use crate::gauge::Gauge;
 use crate::store::StoreError;
 use crate::sync::Mutex;
@@ -20,7 +21,7 @@ pub(super) const MOST_MEMBERS: usize = 128;
 const RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
-type Answer = Result<Option<Row>, StoreError>;
+type Answer = Outcome<Option<Row>>;
 
 /// The batches of one pool.
 #[derive(Default)]
@@ -82,7 +83,7 @@ impl Batches {
 
 impl Batch {
     /// Returns a row for each member, in their order. There are none if the transaction was rolled back.
-    pub(super) async fn send(&self, connection: &Connection) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn send(&self, connection: &Connection) -> Rows {
         let objects: Vec<_> = self.members.iter().map(|member| &*member.parameters).collect();
         let timeout = self.members.iter().map(|member| member.timeout).max().unwrap_or_default();
         let lock_timeout = if self.size == MOST_MEMBERS { LOCK_TIMEOUT } else { SPLIT_LOCK_TIMEOUT };
@@ -99,7 +100,7 @@ impl Batch {
         }
     }
 
-    pub(super) fn answer(self, rows: Result<Vec<Row>, StoreError>) {
+    pub(super) fn answer(self, rows: Rows) {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {
             // The caller may have gone.

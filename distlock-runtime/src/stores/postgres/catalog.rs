@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Outcome;
 use super::answers::Answered;
 use super::limits::Limits;
 use super::pool::Pooled;
@@ -32,7 +33,7 @@ pub(super) struct Catalog<'a> {
 }
 
 impl<'a> Catalog<'a> {
-    pub(super) async fn read(connection: &Pooled, schema: &'a str, time: Duration) -> Result<Catalog<'a>, StoreError> {
+    pub(super) async fn read(connection: &Pooled, schema: &'a str, time: Duration) -> Outcome<Catalog<'a>> {
         let query = Query::new(include_str!("sql/catalog.sql"), schema, &[TEXT]);
         let rows = if connection.is_in_transaction {
             connection.ask_in_transaction(&query, &[&schema], time).await?
@@ -53,7 +54,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// The statements that are needed, with names in `public`. What a newer version has made stays as it is.
-    pub(super) fn repairs(&self, functions: Functions) -> Result<Vec<String>, StoreError> {
+    pub(super) fn repairs(&self, functions: Functions) -> Outcome<Vec<String>> {
         let found =
             self.details("table", "distlock_locks").find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
         let (is_newer, mut repairs) = (found > Some(VERSION), Vec::new());
@@ -84,7 +85,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Adds the columns and constraints that a table lacks. Its statement has one in each indented line.
-    fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>, StoreError> {
+    fn missing_parts(&self, table: &str, statement: &str) -> Outcome<Vec<String>> {
         let (mut missing, mut keys) = (Vec::new(), Vec::new());
         for line in
             statement.lines().filter_map(|line| line.strip_prefix("    ")).filter(|line| !line.starts_with("--"))

@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
+use super::Outcome;
 use super::answers::{Answered, column};
 use super::errors::has_code;
 use super::pools::{Pools, Purpose};
 use super::queries::{NUMBER, Query, TEXT, in_schema};
-use crate::store::StoreError;
 
 /// The average time between two rounds.
 const PERIOD: Duration = Duration::from_secs(600);
@@ -39,7 +39,7 @@ pub(super) async fn run(pools: &Pools, schema: &str, due: &Notify) {
 }
 
 /// The tables take turns, so that a short life is enough to clean some of each. One that fails doesn't stop the others.
-async fn round(pools: &Pools, schema: &str) -> Result<(), StoreError> {
+async fn round(pools: &Pools, schema: &str) -> Outcome<()> {
     let sweep =
         |sql, cursor| Sweep { query: Query::new(sql, schema, &[TEXT, NUMBER]), cursor, limit: BATCH, wraps: false };
     // From the first key on, short-lived processes might all look at the same live rows.
@@ -73,7 +73,7 @@ struct Sweep {
 
 impl Sweep {
     /// Returns whether there is more to do.
-    async fn next_batch(&mut self, pools: &Pools) -> Result<bool, StoreError> {
+    async fn next_batch(&mut self, pools: &Pools) -> Outcome<bool> {
         let begin = Instant::now();
         let rows = match pools.query(Purpose::Other, &self.query, &[&self.cursor, &self.limit], TIMEOUT).await {
             Err(error) if self.limit > 1 && has_code(&error, &SqlState::QUERY_CANCELED) => {

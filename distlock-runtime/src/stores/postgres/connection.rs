@@ -11,10 +11,10 @@ use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error, Row, Statement};
 
-use super::backend_pid;
 use super::errors::explain;
 use super::limits::{Limits, settings};
-use super::queries::{COUNT, Query, Values};
+use super::queries::{COUNT, Query, Rows, Values};
+use super::{Outcome, backend_pid};
 use crate::clock::Time;
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::StoreError;
@@ -79,7 +79,7 @@ impl Connection {
         driver: AbortHandle,
         address: &str,
         health: Arc<Health>,
-    ) -> Result<Connection, StoreError> {
+    ) -> Outcome<Connection> {
         let mut connection = Connection {
             client: Arc::new(client),
             address: address.to_owned(),
@@ -161,7 +161,7 @@ impl Connection {
     }
 
     /// Sends a query as a transaction of its own, and waits for the answer. The commands that set its limits are pipelined with it.
-    pub(super) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Rows {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
             let Some(session) = &self.session else {
@@ -186,12 +186,7 @@ impl Connection {
     }
 
     /// Sends a query in a transaction that has its own limits.
-    pub(super) async fn ask_in_transaction(
-        &self,
-        query: &Query,
-        values: Values<'_>,
-        time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn ask_in_transaction(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
         self.answer(self.send(query, values), time).await
     }
 
@@ -205,15 +200,11 @@ impl Connection {
     }
 
     /// Runs SQL without parameters.
-    pub(super) async fn run(&self, sql: &str, time: Duration) -> Result<(), StoreError> {
+    pub(super) async fn run(&self, sql: &str, time: Duration) -> Outcome<()> {
         self.answer(self.client.batch_execute(sql), time).await
     }
 
-    async fn answer<T>(
-        &self,
-        request: impl Future<Output = Result<T, Error>>,
-        time: Duration,
-    ) -> Result<T, StoreError> {
+    async fn answer<T>(&self, request: impl Future<Output = Result<T, Error>>, time: Duration) -> Outcome<T> {
         self.is_busy.store(true, Ordering::Relaxed);
         let late = |_| {
             self.health.timeouts.fetch_add(1, Ordering::Relaxed);
@@ -251,7 +242,7 @@ impl Drop for Connection {
 }
 
 /// Judges the answer to `look.sql`.
-fn check(row: &Row, address: &str, is_direct: bool) -> Result<(), StoreError> {
+fn check(row: &Row, address: &str, is_direct: bool) -> Outcome<()> {
     if row.get(1) {
         return Err(StoreError::transient(format!("{address} is a standby or read-only, so it takes no writes")));
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
+use super::Outcome;
 use super::answers::Answered;
 use super::catalog::{Catalog, Functions};
 use super::limits::Limits;
@@ -24,7 +25,7 @@ pub(super) async fn diagnose(pools: &Pools, schema: &str, time: Duration) -> Vec
     findings
 }
 
-async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Finding>, StoreError> {
+async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Outcome<Vec<Finding>> {
     let connection = pools.get(Purpose::Other).await?;
     let limits = Limits::within(time);
     let settings = connection.ask(&Query::new(include_str!("sql/settings.sql"), schema, &[]), &[], limits).await?;
@@ -52,13 +53,13 @@ async fn of_server(pools: &Pools, schema: &str, time: Duration) -> Result<Vec<Fi
     Ok(findings)
 }
 
-fn version(settings: &Answered<'_>) -> Result<Finding, StoreError> {
+fn version(settings: &Answered<'_>) -> Outcome<Finding> {
     let found = format!("PostgreSQL {}", settings.get::<String>("version")?.unwrap_or_default());
     let is_old = settings.get("version_number")? < Some(OLDEST);
     Ok(if is_old { Finding::error("version", found, "upgrade to 12 or later") } else { Finding::ok("version", found) })
 }
 
-fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Result<Vec<Finding>, StoreError> {
+fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Outcome<Vec<Finding>> {
     let lost =
         |cause: &str, fix| Finding::error("persistence", format!("{cause}: a crash can lose locks and results"), fix);
     let is_asynchronous = settings.get::<String>("synchronous_commit")?.is_some_and(|level| level == "off");
@@ -77,7 +78,7 @@ fn persistence(settings: &Answered<'_>, exposure: &Answered<'_>) -> Result<Vec<F
     })
 }
 
-fn replicas(settings: &Answered<'_>) -> Result<Finding, StoreError> {
+fn replicas(settings: &Answered<'_>) -> Outcome<Finding> {
     let count: i64 = settings.get("replicas")?.unwrap_or_default();
     let waits = settings.get::<String>("synchronous_commit")?.is_some_and(|level| level != "off" && level != "local");
     Ok(match (count, waits && settings.get("has_synchronous_standbys")? == Some(true)) {
@@ -104,7 +105,7 @@ fn pooler(is_direct: bool) -> Finding {
     Finding::warning("pooler", found, "connect to PostgreSQL itself if calls often wait")
 }
 
-fn vacuum(settings: &Answered<'_>) -> Result<Finding, StoreError> {
+fn vacuum(settings: &Answered<'_>) -> Outcome<Finding> {
     if settings.get("autovacuum")? == Some(true) {
         return Ok(Finding::ok("compaction", "autovacuum is on"));
     }

@@ -13,11 +13,12 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tokio_postgres::Row;
 
+use super::Outcome;
 use super::batch::MOST_MEMBERS;
 use super::limits::{Limits, SPLIT_LOCK_TIMEOUT};
 use super::pool::Pool;
 use super::pools::{Pools, Purpose};
-use super::queries::{Query, Values};
+use super::queries::{Query, Rows, Values};
 use crate::store::StoreError;
 
 /// A longer request gains nothing from a batch, and would delay the others.
@@ -31,7 +32,7 @@ impl Pools {
         values: Values<'_>,
         member: impl FnOnce() -> Value,
         time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Rows {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
         let mut limits = Limits::within(time);
@@ -53,7 +54,7 @@ impl Pools {
         query: &Arc<Query>,
         member: Arc<str>,
         time: Duration,
-    ) -> Result<Option<Row>, StoreError> {
+    ) -> Outcome<Option<Row>> {
         // A batch has the longest timeout of its members, so each has its own, too. A slow server may need longer to connect.
         let mut deadline = pin!(async {
             sleep(self.target.connect_timeout).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
+use super::Outcome;
 use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
 use super::errors::{db_error, has_code};
 use super::pools::{Pools, Purpose};
@@ -40,7 +41,7 @@ END $$;\n\n"
 }
 
 /// Creates what is missing, and replaces functions that differ. If nothing does, this needs no privileges.
-pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreError> {
+pub(super) async fn migrate(pools: &Pools, schema: &str) -> Outcome<()> {
     let migrated = match attempt(pools, schema, Functions::Replace).await {
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
             attempt(pools, schema, Functions::Recreate).await
@@ -51,7 +52,7 @@ pub(super) async fn migrate(pools: &Pools, schema: &str) -> Result<(), StoreErro
     migrated.map_err(explain)
 }
 
-async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<(), StoreError> {
+async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Outcome<()> {
     let mut connection = pools.get(Purpose::Other).await?;
     if Catalog::read(&connection, schema, TIMEOUT).await?.repairs(Functions::Replace)?.is_empty() {
         return Ok(());

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_postgres::Row;
 
+use super::Outcome;
 use super::errors::{is_connection_limit, is_lock_timeout};
 use super::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
 use super::pool::{Open, Pool, Pooled, UPKEEP};
-use super::queries::{Query, Values};
+use super::queries::{Query, Rows, Values};
 use super::target::Target;
 use crate::store::StoreError;
 use crate::stores::net::link::Task;
@@ -64,13 +64,7 @@ impl Pools {
     }
 
     /// Sends a query that may be repeated. If its connection turns out to be closed, it is sent once more.
-    pub(super) async fn query(
-        &self,
-        purpose: Purpose,
-        query: &Query,
-        values: Values<'_>,
-        time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn query(&self, purpose: Purpose, query: &Query, values: Values<'_>, time: Duration) -> Rows {
         let send = async || match purpose {
             Purpose::Renewal => {
                 self.get(purpose).await?.ask(query, values, Limits { time, lock_timeout: RENEWAL_LOCK_TIMEOUT }).await
@@ -85,12 +79,7 @@ impl Pools {
 
     /// Sends a query by itself. While a row is locked, the query is repeated in turn with the others that are blocked. So together they use
     /// one connection, and each keeps its other rows only for a moment.
-    pub(super) async fn query_alone(
-        &self,
-        query: &Query,
-        values: Values<'_>,
-        mut limits: Limits,
-    ) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn query_alone(&self, query: &Query, values: Values<'_>, mut limits: Limits) -> Rows {
         let pool = self.pool()?;
         let deadline = Instant::now() + limits.time;
         let mut turn = None;
@@ -115,7 +104,7 @@ impl Pools {
     /// # Cancel safety
     ///
     /// If the future is dropped while it connects, that goes on, and the next caller gets the connection.
-    pub(super) async fn get(&self, purpose: Purpose) -> Result<Pooled, StoreError> {
+    pub(super) async fn get(&self, purpose: Purpose) -> Outcome<Pooled> {
         let (pool, deadline) = (self.pool()?, Instant::now() + self.target.connect_timeout);
         let unreserved = match pool.unreserved.as_ref().filter(|_| purpose != Purpose::Renewal) {
             Some(unreserved) => Some(take(unreserved, deadline).await.ok_or_else(|| self.busy())?),
@@ -137,7 +126,7 @@ impl Pools {
         mut slot: OwnedSemaphorePermit,
         purpose: Purpose,
         deadline: Instant,
-    ) -> Result<Pooled, StoreError> {
+    ) -> Outcome<Pooled> {
         let (mut turn, mut is_urgent, mut failure) = (None, false, None);
         loop {
             if turn.is_none() && purpose != Purpose::Renewal && !pool.may_grow() {
@@ -195,7 +184,7 @@ impl Pools {
         &self,
         pool: &Arc<Pool>,
         slot: OwnedSemaphorePermit,
-    ) -> Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>, StoreError> {
+    ) -> Outcome<Result<Pooled, (StoreError, OwnedSemaphorePermit)>> {
         let target = self.target.clone();
         let (pool, counted) = (pool.clone(), pool.connections.count());
         let opening = tokio::spawn(async move {
@@ -233,7 +222,7 @@ impl Pools {
         true
     }
 
-    pub(super) fn pool(&self) -> Result<Arc<Pool>, StoreError> {
+    pub(super) fn pool(&self) -> Outcome<Arc<Pool>> {
         let runtime = reconnect::runtime()?;
         let known = |pools: &[OfRuntime]| {
             pools.iter().filter(|known| known.id == runtime.id()).find_map(|known| known.pool.upgrade())

@@ -3,8 +3,10 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
+use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
+use super::Outcome;
 use crate::store::SHORT_RESULT;
 
 pub(super) const TEXT: Type = Type::TEXT;
@@ -19,6 +21,9 @@ pub(super) const COUNT: usize = 18;
 
 /// The values for the parameters of a query.
 pub(super) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
+
+/// The answer to a query.
+pub(super) type Rows = Outcome<Vec<Row>>;
 
 pub(super) struct Query {
     /// Its index among the prepared queries. The others are planned each time, so that their plans follow the size of the tables.

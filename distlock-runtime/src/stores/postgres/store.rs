@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join4;
 use serde_json::{Value, json};
-use tokio_postgres::Row;
 
 use super::answers::{Answered, column};
 use super::batch::MOST_MEMBERS;
@@ -18,8 +17,8 @@ use super::diagnose::diagnose;
 use super::migrate::migrate;
 use super::notifications::subscribe;
 use super::pools::Purpose;
-use super::queries::{Query, Values};
-use super::{PostgresStore, cleaning, owner};
+use super::queries::{Query, Rows, Values};
+use super::{Outcome, PostgresStore, cleaning, owner};
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Shard, Store, StoreError, Unsupported, WILL_QUEUE, paged, pages,
@@ -34,7 +33,7 @@ use crate::{FencingToken, task};
 const LONGEST_RESERVATION: Duration = Duration::from_secs(1);
 
 impl PostgresStore {
-    async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Result<Vec<Row>, StoreError> {
+    async fn query(&self, query: &Query, values: Values<'_>, time: Duration) -> Rows {
         self.pools.query(Purpose::Other, query, values, time).await
     }
 
@@ -48,7 +47,7 @@ impl PostgresStore {
         values: Values<'_>,
         member: impl Fn() -> Value,
         time: Duration,
-    ) -> Result<Vec<Row>, StoreError> {
+    ) -> Rows {
         let mut request = Request { in_doubt: &self.in_doubt, locks };
         let mut rows = self.pools.query_once(query, values, &member, time).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
@@ -62,7 +61,7 @@ impl PostgresStore {
         rows
     }
 
-    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Result<Reply, StoreError> {
+    async fn ask(&self, locks: &[Lock<'_>], waits: bool) -> Outcome<Reply> {
         let Some(lock) = locks.first() else { return Ok(Reply::Granted(Grant::default())) };
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<&str> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.key).collect();
@@ -111,7 +110,7 @@ impl PostgresStore {
     }
 
     /// The result that an answer has. If it has only the length of one, this reads it.
-    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Result<Option<String>, StoreError> {
+    async fn result_in(&self, row: &Answered<'_>, lock: &Lock<'_>) -> Outcome<Option<String>> {
         let (None, Some(bytes)) = (row.get::<String>("result")?, row.get::<i32>("result_bytes")?) else {
             return row.get("result");
         };
@@ -128,7 +127,7 @@ impl PostgresStore {
 }
 
 impl SendHeartbeats for PostgresStore {
-    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals, StoreError> {
+    async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Outcome<Refusals> {
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks.iter().filter(|lock| lock.idempotent).map(|lock| lock.token).collect();
         let Some(first) = locks.first() else { return Ok(Refusals::new()) };
@@ -228,7 +227,7 @@ impl Store for PostgresStore {
         Some(Shard::new(0, 2 * self.pools.size.max(MOST_MEMBERS)))
     }
 
-    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
+    fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<()>> {
         Box::pin(async move {
             // No lock has the empty key. Unlike a read, this fails for a user or a session that can't write.
             let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
@@ -236,7 +235,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Outcome<Acquired>> {
         Box::pin(async move {
             if let [lock] = locks
                 && !lock.mode.is_shared()
@@ -265,7 +264,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Result<Acquired, StoreError>>> {
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Boxed<'a, Outcome<Acquired>>> {
         Some(Box::pin(async move {
             self.waiters.ask_until_granted(&lock, || self.ask(from_ref(&lock), true), report).await
         }))
@@ -279,7 +278,7 @@ impl Store for PostgresStore {
         Box::pin(self.release(locks, answer))
     }
 
-    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
+    fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<FencingToken>>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.fence, &[&lock.key, &lock.token], lock.timeout).await?;
             let used_up = || StoreError::permanent("the key's fencing tokens have passed 2^53");
@@ -288,21 +287,21 @@ impl Store for PostgresStore {
         })
     }
 
-    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Option<String>>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.result, &[&lock.key], lock.timeout).await?;
             self.result_in(&Answered(rows.first()), &lock).await
         })
     }
 
-    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+    fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<bool>> {
         Box::pin(async move {
             let rows = self.query(&self.queries.forget, &[&lock.key], lock.timeout).await?;
             Ok(column::<bool>(&rows)?.contains(&true))
         })
     }
 
-    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<LockStatus>> {
         Box::pin(async move {
             let found = self.statuses(vec![lock.key.to_owned()], lock.timeout).await?.pop();
             Ok(found.unwrap_or_else(|| LockStatus::new(lock.key)))
@@ -329,7 +328,7 @@ impl Store for PostgresStore {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Outcome<Vec<Holder>>> {
         Box::pin(self.revoke_holders(lock))
     }
 

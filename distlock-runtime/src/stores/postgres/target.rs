@@ -14,8 +14,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::connection::{Connection, Health};
 use super::errors::explain_connect;
-use super::sslmode;
 use super::url::{Parameters, bad};
+use super::{Outcome, sslmode};
 use crate::LockError;
 use crate::store::StoreError;
 use crate::stores::config::{CONNECT_TIMEOUT, StoreConfig};
@@ -78,7 +78,7 @@ impl Target {
     }
 
     /// Opens a connection. It wakes those callers that a notification names.
-    pub(super) async fn connect(&self) -> Result<Connection, StoreError> {
+    pub(super) async fn connect(&self) -> Outcome<Connection> {
         let mut config = self.config.clone();
         if let Some(Credentials { user, password }) = self.credentials.fetch(self.connect_timeout).await? {
             user.map(|user| config.user(user));
@@ -97,7 +97,7 @@ impl Target {
         handshake(self.connect_timeout, attempts).await.ok_or_else(late)?.map_err(StoreError::of_all)
     }
 
-    async fn connect_to(&self, config: &Config, host: &Host) -> Result<Connection, StoreError> {
+    async fn connect_to(&self, config: &Config, host: &Host) -> Outcome<Connection> {
         let failed = |error| StoreError::transient(format!("{} could not be connected to ({error})", host.label));
         #[cfg(unix)]
         if host.address.starts_with('/') {
@@ -118,7 +118,7 @@ impl Target {
         stream: S,
         config: &Config,
         host: &Host,
-    ) -> Result<Connection, StoreError> {
+    ) -> Outcome<Connection> {
         let address = host.label.as_str();
         let tls = self.tls.config().map_err(|error| StoreError::permanent(error.to_string()))?;
         let mut tls = MakeRustlsConnect::new(rustls::ClientConfig::clone(&tls));

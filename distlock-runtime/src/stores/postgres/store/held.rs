@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{PostgresStore, keys_and_tokens, millis};
+use super::{Outcome, PostgresStore, keys_and_tokens, millis};
 use crate::options::COMMAND_TIMEOUT;
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError, is_mark};
 use crate::stores::postgres::answers::column;
@@ -152,12 +152,7 @@ impl PostgresStore {
     }
 
     /// Returns whether each lock was held.
-    async fn release_all(
-        &self,
-        locks: &[(usize, &Lock<'_>)],
-        in_doubt: &[bool],
-        time: Duration,
-    ) -> Result<Vec<bool>, StoreError> {
+    async fn release_all(&self, locks: &[(usize, &Lock<'_>)], in_doubt: &[bool], time: Duration) -> Outcome<Vec<bool>> {
         if let ([(_, lock)], [in_doubt]) = (locks, in_doubt) {
             let (result, keep) = (lock.save.map(|save| save.result), lock.save.map(|save| millis(save.keep)));
             if result.is_some() && is_mark(lock.key) {
@@ -179,7 +174,7 @@ impl PostgresStore {
 }
 
 /// Gives up after some time. If a new connection is needed, that takes a part of it.
-async fn within<T>(time: Duration, request: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+async fn within<T>(time: Duration, request: impl Future<Output = Outcome<T>>) -> Outcome<T> {
     let late = |_| Err(StoreError::unanswered(format!("no answer within {time:?}")));
     timeout(time, request).await.unwrap_or_else(late)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::PostgresStore;
+use super::{Outcome, PostgresStore};
 use crate::clock::from_unix_millis;
 use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
 use crate::stores::postgres::answers::{Answered, column};
@@ -15,7 +15,7 @@ use crate::stores::postgres::owner;
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
-    pub(super) async fn statuses(&self, keys: Vec<String>, time: Duration) -> Result<Vec<LockStatus>, StoreError> {
+    pub(super) async fn statuses(&self, keys: Vec<String>, time: Duration) -> Outcome<Vec<LockStatus>> {
         let mut by_key = BTreeMap::new();
         for row in self.query(&self.queries.status, &[&keys], time).await? {
             let row = Answered(Some(&row));
@@ -26,7 +26,7 @@ impl PostgresStore {
     }
 
     /// Revokes those who hold the lock now, and nobody who gets it meanwhile.
-    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>, StoreError> {
+    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Outcome<Vec<Holder>> {
         let (mut holders, deadline) = (self.status(lock).await?.holders, Instant::now() + lock.timeout);
         let (mut open, mut revoked) = (revocable(&holders), HashSet::new());
         while !open.is_empty() {
@@ -55,7 +55,7 @@ fn revocable(holders: &[Holder]) -> HashSet<String> {
     revocable.filter_map(|holder| holder.token.clone()).collect()
 }
 
-fn add(status: &mut LockStatus, row: &Answered<'_>) -> Result<(), StoreError> {
+fn add(status: &mut LockStatus, row: &Answered<'_>) -> Outcome<()> {
     let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
     let ((name, asked_at), token) = (owner::split(text("owner")?), text("token")?);
     let remaining = row.get::<i64>("remaining")?.map(|millis| Duration::from_millis(millis.max(0).unsigned_abs()));
