@@ -17,16 +17,11 @@ const FORMS: usize = 8;
 /// How many znodes one request reads.
 const CHUNK: usize = 500;
 
-pub(super) struct Nodes<'a> {
-    pub(super) session: &'a Session,
-    pub(super) lock: &'a Lock<'a>,
-}
-
-impl Nodes<'_> {
+impl Session {
     /// Reads the nodes, and the length of the result of an idempotent lock. A follower may lag behind. After a write of this session, it
     /// doesn't.
-    pub(super) async fn read(&self, has_written: bool) -> Result<(View, Option<usize>), Error> {
-        let (client, parent) = (&self.session.client, self.session.layout.parent(self.lock.key));
+    pub(super) async fn read(&self, lock: &Lock<'_>, has_written: bool) -> Result<(View, Option<usize>), Error> {
+        let (client, parent) = (&self.client, self.layout.parent(lock.key));
         let (synced, listed) = ((!has_written).then(|| client.sync("/")), client.get_children(&parent));
         if let Some(synced) = synced {
             synced.await?;
@@ -37,14 +32,14 @@ impl Nodes<'_> {
         };
         let mut paths: Vec<_> = children.iter().map(|child| format!("{parent}/{child}")).collect();
         // Somebody else's znode may have a megabyte of data.
-        let mark = parent_data(self.lock.key);
+        let mark = parent_data(lock.key);
         let may_be_ours =
             !paths.is_empty() && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
         paths.extend(may_be_ours.then_some(parent));
         let mut found = self.get_all(&paths).await?;
         let owns_container = may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
         // The result comes last. A holder that is gone by then has saved it.
-        let result = if self.lock.idempotent { self.session.result_length(self.lock.key).await? } else { None };
+        let result = if lock.idempotent { self.result_length(lock.key).await? } else { None };
         let node = |(path, found): (String, Option<(Vec<u8>, Stat)>)| {
             let (data, stat) = found?;
             let foreign = || Entry::foreign(&format!("another client (session {:#x})", stat.ephemeral_owner));
@@ -60,7 +55,7 @@ impl Nodes<'_> {
     async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
         for chunk in paths.chunks(CHUNK) {
-            let mut reader = self.session.client.new_multi_reader();
+            let mut reader = self.client.new_multi_reader();
             chunk.iter().try_for_each(|path| reader.add_get_data(path))?;
             for answer in reader.commit().await? {
                 found.push(match answer {
@@ -75,23 +70,18 @@ impl Nodes<'_> {
     }
 
     /// Creates the parent and its first child in one step. Returns `None` if the parent exists.
-    pub(super) async fn create_first(&self, entry: &Entry) -> Result<Option<Node>, Error> {
-        let (session, key) = (self.session, self.lock.key);
+    pub(super) async fn create_first(&self, key: &str, entry: &Entry) -> Result<Option<Node>, Error> {
         let operations = vec![
-            Create(session.layout.parent(key), parent_data(key).to_vec(), session.options(CreateMode::Container)),
-            Create(
-                session.layout.new_node(key),
-                entry.encode().into(),
-                session.options(CreateMode::EphemeralSequential),
-            ),
+            Create(self.layout.parent(key), parent_data(key).to_vec(), self.options(CreateMode::Container)),
+            Create(self.layout.new_node(key), entry.encode().into(), self.options(CreateMode::EphemeralSequential)),
         ];
-        match session.batches.write_in_batch(operations).await.as_deref() {
+        match self.batches.write_in_batch(operations).await.as_deref() {
             // ZooKeeper 3.8.0 returns a stat only for the parent, which has the same zxid.
             Ok([MultiWriteResult::Create { stat, .. }, MultiWriteResult::Create { path, .. }]) => {
-                session.wrote(stat);
+                self.wrote(stat);
                 let node = Node {
                     version: "0".to_owned(),
-                    session: session.client.session_id().0,
+                    session: self.client.session_id().0,
                     ..node(path.clone(), entry.clone(), stat)
                 };
                 Ok(Some(Node { owns_container: true, is_alone: true, ..node }))
@@ -102,20 +92,15 @@ impl Nodes<'_> {
         }
     }
 
-    pub(super) async fn append(&self, entry: &Entry, mut has_parent: bool) -> Result<(), Error> {
-        let (data, options) = (entry.encode(), self.session.options(CreateMode::EphemeralSequential));
+    pub(super) async fn append(&self, key: &str, entry: &Entry, mut has_parent: bool) -> Result<(), Error> {
+        let (data, options) = (entry.encode(), self.options(CreateMode::EphemeralSequential));
         for _ in 0..FORMS {
             if has_parent {
-                match self
-                    .session
-                    .client
-                    .create(&self.session.layout.new_node(self.lock.key), data.as_bytes(), &options)
-                    .await
-                {
+                match self.client.create(&self.layout.new_node(key), data.as_bytes(), &options).await {
                     Err(Error::NoNode) => {}
-                    created => return created.map(|(stat, _)| self.session.wrote(&stat)),
+                    created => return created.map(|(stat, _)| self.wrote(&stat)),
                 }
-            } else if self.create_first(entry).await?.is_some() {
+            } else if self.create_first(key, entry).await?.is_some() {
                 return Ok(());
             }
             has_parent = !has_parent;
@@ -127,14 +112,19 @@ impl Nodes<'_> {
     ///
     /// The server itself deletes only 10,000 containers a minute. So each node that leaves tries to take its container along: in the same
     /// step if it seems to be the last one, and otherwise by the next request.
-    pub(super) async fn change(&self, node: &Node, entry: Option<&Entry>) -> Result<Option<Node>, Error> {
+    pub(super) async fn change(
+        &self,
+        lock: &Lock<'_>,
+        node: &Node,
+        entry: Option<&Entry>,
+    ) -> Result<Option<Node>, Error> {
         let leaves_container = node.owns_container && entry.is_none();
         let (mut has_result, mut deletes_parent) = (false, leaves_container && node.is_alone);
         for _ in 0..FORMS {
-            match self.commit_change(node, entry, has_result, deletes_parent).await {
+            match self.commit_change(lock, node, entry, has_result, deletes_parent).await {
                 Ok(answers) => {
                     if leaves_container && !deletes_parent {
-                        self.delete_parent_if_empty();
+                        self.delete_parent_if_empty(lock.key);
                     }
                     return Ok(Some(self.changed(node, entry, answers.first())));
                 }
@@ -142,8 +132,8 @@ impl Nodes<'_> {
                 Err(OperationFailed { source: Error::NodeExists, .. }) => has_result = true,
                 Err(OperationFailed { source: Error::NoNode, .. }) if has_result => has_result = false,
                 Err(OperationFailed { source: Error::NoNode, .. }) => {
-                    let folder = self.session.layout.folder_of(self.lock.key);
-                    self.session.client.mkdir(&folder, &self.session.options(CreateMode::Persistent)).await?;
+                    let folder = self.layout.folder_of(lock.key);
+                    self.client.mkdir(&folder, &self.options(CreateMode::Persistent)).await?;
                 }
                 Err(OperationFailed { source: Error::NotEmpty | Error::NoAuth | Error::BadVersion, .. })
                     if deletes_parent =>
@@ -157,11 +147,11 @@ impl Nodes<'_> {
     }
 
     /// Looks at the container once more, because another znode may have taken its place. The caller doesn't wait for that.
-    fn delete_parent_if_empty(&self) {
-        let client = self.session.client.clone();
-        let parent = self.session.layout.parent(self.lock.key);
-        let mark = parent_data(self.lock.key).to_vec();
-        self.session.runtime.spawn(async move {
+    fn delete_parent_if_empty(&self, key: &str) {
+        let client = self.client.clone();
+        let parent = self.layout.parent(key);
+        let mark = parent_data(key).to_vec();
+        self.runtime.spawn(async move {
             let (data, stat) = client.get_data(&parent).await?;
             if data == mark && stat.num_children == 0 { client.delete(&parent, Some(0)).await } else { Ok(()) }
         });
@@ -169,38 +159,39 @@ impl Nodes<'_> {
 
     async fn commit_change(
         &self,
+        lock: &Lock<'_>,
         node: &Node,
         entry: Option<&Entry>,
         has_result: bool,
         deletes_parent: bool,
     ) -> Written {
-        let (session, key) = (self.session, self.lock.key);
+        let key = lock.key;
         let version = Some(node.version.parse().map_err(|_| unexpected())?);
         let mut operations = vec![match entry {
             Some(entry) => SetData(node.name.clone(), entry.encode().into(), version),
             None => Delete(node.name.clone(), version),
         }];
-        if let Some(save) = &self.lock.save {
-            let (path, data) = (session.layout.result(key), results::encode(save));
-            let persistent = || session.options(CreateMode::Persistent);
+        if let Some(save) = &lock.save {
+            let (path, data) = (self.layout.result(key), results::encode(save));
+            let persistent = || self.options(CreateMode::Persistent);
             operations.push(if has_result { SetData(path, data, None) } else { Create(path, data, persistent()) });
             if entry.is_some() {
                 // A deletion wakes the waiters. Nobody ever sees this znode.
-                let signal = session.layout.new_node(key);
+                let signal = self.layout.new_node(key);
                 operations.extend([Create(signal.clone(), Vec::new(), persistent()), Delete(signal, None)]);
             }
         }
-        operations.extend(deletes_parent.then(|| Delete(session.layout.parent(key), Some(0))));
-        if entry.is_none() && self.lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
-            session.batches.write_in_batch(operations).await
+        operations.extend(deletes_parent.then(|| Delete(self.layout.parent(key), Some(0))));
+        if entry.is_none() && lock.save.is_none_or(|save| save.result.len() <= SHORT_RESULT) {
+            self.batches.write_in_batch(operations).await
         } else {
-            session.batches.write_alone(&operations).await
+            self.batches.write_alone(&operations).await
         }
     }
 
     fn changed(&self, old: &Node, entry: Option<&Entry>, answer: Option<&MultiWriteResult>) -> Node {
         let (Some(entry), Some(MultiWriteResult::SetData { stat })) = (entry, answer) else { return old.clone() };
-        self.session.wrote(stat);
+        self.wrote(stat);
         Node {
             owns_container: old.owns_container,
             is_alone: old.is_alone,

@@ -12,7 +12,6 @@ use zookeeper_client::{AddWatchMode, Client, CreateMode, Error, EventType};
 use super::connect::Ensemble;
 use super::errors::explain;
 use super::liveness::MARGIN;
-use super::nodes::Nodes;
 use super::operator;
 use super::session::Session;
 use crate::clock::Time;
@@ -57,7 +56,7 @@ impl ZooKeeper {
         let call = self.call(lock).await?;
         // A new connection would end the renewal, which has more time than the request that finds this one silent.
         let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| call.connection.pins.count());
-        call.write(entry, call.nodes().change(node, entry)).await
+        call.write(entry, call.connection.change(lock, node, entry)).await
     }
 
     /// A session lives only while it has a connection, also if no call needs one.
@@ -133,7 +132,7 @@ impl Service for ZooKeeper {
         if let Some((result, _)) = call.download(bytes).await? {
             return Ok(First::Found(View { result: Some(result), ..View::default() }));
         }
-        match call.write(Some(entry), call.nodes().create_first(entry)).await? {
+        match call.write(Some(entry), call.connection.create_first(lock.key, entry)).await? {
             Some(node) if result_length().await.map_err(StoreError::after_unanswered)?.is_none() => {
                 Ok(First::Created(node))
             }
@@ -144,7 +143,7 @@ impl Service for ZooKeeper {
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
         let call = self.call(lock).await?;
-        call.write(Some(entry), call.nodes().append(entry, seen.container.is_some())).await?;
+        call.write(Some(entry), call.connection.append(lock.key, entry, seen.container.is_some())).await?;
         let view = call.view(true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
@@ -157,7 +156,7 @@ impl Service for ZooKeeper {
     /// The node stays one of its own session, so ours needn't outlast it.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
         let call = self.call(lock).await?;
-        Ok(call.send(call.nodes().change(node, Some(entry))).await?.is_some())
+        Ok(call.send(call.connection.change(lock, node, Some(entry))).await?.is_some())
     }
 
     async fn remove(&self, lock: &Lock<'_>, node: &Node) -> Reply<bool> {
@@ -272,12 +271,8 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    fn nodes(&self) -> Nodes<'_> {
-        Nodes { session: &self.connection, lock: self.lock }
-    }
-
     async fn view(&self, has_written: bool) -> Reply<View> {
-        let (view, bytes) = self.send(self.nodes().read(has_written)).await?;
+        let (view, bytes) = self.send(self.connection.read(self.lock, has_written)).await?;
         Ok(View { result: self.download(bytes).await?.map(|(result, _)| result), ..view })
     }
 
