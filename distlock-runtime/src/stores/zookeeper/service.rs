@@ -45,15 +45,15 @@ impl ZooKeeper {
         ZooKeeper { link: Link::new(ensemble.target.to_string(), begin), ensemble, downloads: Downloads::default() }
     }
 
-    async fn call<'a>(&'a self, lock: &'a Lock<'a>) -> Reply<Call<'a>> {
-        Ok(Call { store: self, connection: self.link.get_within(lock.timeout).await?, lock })
+    async fn call(&self, time: Duration) -> Reply<Call<'_>> {
+        Ok(Call { connection: self.link.get_within(time).await?, time, downloads: &self.downloads })
     }
 
     async fn change(&self, lock: &Lock<'_>, node: &Node, entry: Option<&Entry>) -> Reply<Option<Node>> {
         if lock.save.is_some_and(|save| save.result.len() > LONGEST_RECORD) {
             return Err(StoreError::permanent(format!("ZooKeeper takes records of up to {LONGEST_RECORD} bytes")));
         }
-        let call = self.call(lock).await?;
+        let call = self.call(lock.timeout).await?;
         // A new connection would end the renewal, which has more time than the request that finds this one silent.
         let _pinned = entry.is_some_and(|entry| node.is_renewed_by(lock, entry)).then(|| call.connection.pins.count());
         call.write(entry, call.connection.change(lock, node, entry)).await
@@ -105,13 +105,14 @@ impl Service for ZooKeeper {
 
     /// A check goes through the quorum as a write does.
     async fn ping(&self, lock: &Lock<'_>) -> Reply<()> {
-        let connection = self.link.get_within(lock.timeout).await?;
+        let call = self.call(lock.timeout).await?;
+        let connection = &call.connection;
         let check = async {
             let mut writer = connection.client.new_multi_writer();
             writer.add_check_version(&connection.layout.results(), -1)?;
             Ok(writer.commit().await.map(drop)?)
         };
-        let answer = send(&connection, lock.timeout, check).await;
+        let answer = call.send(check).await;
         if answer.is_err() && lock.is_of_holder && connection.is_silent_for(lock.timeout) {
             connection.retire();
         }
@@ -119,17 +120,17 @@ impl Service for ZooKeeper {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        self.call(lock).await?.view(false).await
+        self.call(lock.timeout).await?.view(lock, false).await
     }
 
     async fn create_first(&self, lock: &Lock<'_>, entry: &Entry) -> Reply<First> {
-        let call = self.call(lock).await?;
+        let call = self.call(lock.timeout).await?;
         let result_length = async || {
             if lock.idempotent { call.send(call.connection.result_length(lock.key)).await } else { Ok(None) }
         };
         // A multi can't test that a result is missing. The look before it spares a repeated call the writes.
         let bytes = result_length().await.map_err(StoreError::nothing_done)?;
-        if let Some((result, _)) = call.download(bytes).await? {
+        if let Some((result, _)) = call.download(lock.key, bytes).await? {
             return Ok(First::Found(View { result: Some(result), ..View::default() }));
         }
         match call.write(Some(entry), call.connection.create_first(lock.key, entry)).await? {
@@ -142,9 +143,9 @@ impl Service for ZooKeeper {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Reply<(bool, View)> {
-        let call = self.call(lock).await?;
+        let call = self.call(lock.timeout).await?;
         call.write(Some(entry), call.connection.append(lock.key, entry, seen.container.is_some())).await?;
-        let view = call.view(true).await;
+        let view = call.view(lock, true).await;
         Ok((true, view.map_err(StoreError::after_unanswered)?))
     }
 
@@ -155,7 +156,7 @@ impl Service for ZooKeeper {
 
     /// The node stays one of its own session, so ours needn't outlast it.
     async fn overwrite(&self, lock: &Lock<'_>, node: &Node, entry: &Entry) -> Reply<bool> {
-        let call = self.call(lock).await?;
+        let call = self.call(lock.timeout).await?;
         Ok(call.send(call.connection.change(lock, node, Some(entry))).await?.is_some())
     }
 
@@ -164,31 +165,24 @@ impl Service for ZooKeeper {
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
-        let connection = self.link.get_within(time).await?;
-        let client = &connection.client;
+        let call = self.call(time).await?;
+        let Session { client, layout, .. } = &**call.connection;
         let read = async {
-            match join(client.sync("/"), client.get_data(&connection.layout.base())).await {
+            match join(client.sync("/"), client.get_data(&layout.base())).await {
                 (Ok(()), Err(Error::NoNode)) => Ok(None),
                 (synced, found) => synced.and(found).map(Some),
             }
         };
-        send(&connection, time, read)
-            .await?
-            .map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string()))
-            .transpose()
+        call.send(read).await?.map(|(data, stat)| Stored::parse(&data, None, stat.version.to_string())).transpose()
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
-        let connection = self.link.get_within(time).await?;
-        let (session, path, data) = (&connection, connection.layout.base(), new.value.to_string());
+        let call = self.call(time).await?;
+        let (session, path, data) = (&call.connection, self.ensemble.layout.base(), new.value.to_string().into_bytes());
         let write = async {
             let written = match old.and_then(|old| old.version.parse().ok()) {
-                Some(version) => session.client.set_data(&path, data.as_bytes(), Some(version)).await.map(drop),
-                None => session
-                    .client
-                    .create(&path, data.as_bytes(), &session.options(CreateMode::Persistent))
-                    .await
-                    .map(drop),
+                Some(version) => session.client.set_data(&path, &data, Some(version)).await.map(drop),
+                None => session.client.create(&path, &data, &session.options(CreateMode::Persistent)).await.map(drop),
             };
             if matches!(written, Err(Error::BadVersion | Error::NodeExists)) {
                 Ok(false)
@@ -196,30 +190,30 @@ impl Service for ZooKeeper {
                 written.map(|()| true)
             }
         };
-        send(&connection, time, write).await
+        call.send(write).await
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let connection = self.link.get_within(lock.timeout).await?;
-        send(&connection, lock.timeout, connection.forget(lock.key)).await
+        let call = self.call(lock.timeout).await?;
+        call.send(call.connection.forget(lock.key)).await
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let call = self.call(lock).await?;
+        let call = self.call(lock.timeout).await?;
         let bytes = call.send(call.connection.result_length(lock.key)).await?;
-        Ok(call.download(bytes).await?.map(|(_, saved)| saved))
+        Ok(call.download(lock.key, bytes).await?.map(|(_, saved)| saved))
     }
 
     async fn keys(&self, _: &str, _: &str, time: Duration) -> Reply<Page<Listed>> {
-        let connection = self.link.get_within(time).await?;
-        Ok((send(&connection, time, operator::keys(&connection)).await?, None))
+        let call = self.call(time).await?;
+        Ok((call.send(operator::keys(&call.connection)).await?, None))
     }
 
     /// Each page is one folder, and the cursor is its number.
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let number: u8 = cursor.parse().unwrap_or_default();
-        let connection = self.link.get_within(time).await?;
-        let keys = send(&connection, time, operator::results(&connection, number)).await?;
+        let call = self.call(time).await?;
+        let keys = call.send(operator::results(&call.connection, number)).await?;
         Ok((keys, number.checked_add(1).map(|next| next.to_string())))
     }
 
@@ -263,24 +257,24 @@ impl Service for ZooKeeper {
     }
 }
 
-/// The requests for one lock, on one connection.
+/// Requests on one connection, each within the same time.
 struct Call<'a> {
-    store: &'a ZooKeeper,
     connection: Arc<Connection<Session>>,
-    lock: &'a Lock<'a>,
+    time: Duration,
+    downloads: &'a Downloads,
 }
 
 impl Call<'_> {
-    async fn view(&self, has_written: bool) -> Reply<View> {
-        let (view, bytes) = self.send(self.connection.read(self.lock, has_written)).await?;
-        Ok(View { result: self.download(bytes).await?.map(|(result, _)| result), ..view })
+    async fn view(&self, lock: &Lock<'_>, has_written: bool) -> Reply<View> {
+        let (view, bytes) = self.send(self.connection.read(lock, has_written)).await?;
+        Ok(View { result: self.download(lock.key, bytes).await?.map(|(result, _)| result), ..view })
     }
 
     /// Reads the result, if the server has one of some `bytes`.
-    async fn download(&self, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
+    async fn download(&self, key: &str, bytes: Option<usize>) -> Reply<Option<(String, SavedResult)>> {
         let Some(bytes) = bytes else { return Ok(None) };
-        let read = self.send(self.connection.result(self.lock.key));
-        Box::pin(self.store.downloads.run(bytes, self.lock.timeout, read)).await
+        let read = self.send(self.connection.result(key));
+        Box::pin(self.downloads.run(bytes, self.time, read)).await
     }
 
     /// Sends a write. One that begins a lease counts only if the session outlasts that.
@@ -297,23 +291,15 @@ impl Call<'_> {
         Err(StoreError::interrupted(format!("{} hasn't confirmed the session lately", self.connection.name)))
     }
 
-    fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> impl Future<Output = Reply<T>> {
-        send(&self.connection, self.lock.timeout, request)
+    async fn send<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Reply<T> {
+        self.connection.within(self.time, request).await?.map_err(|error| {
+            if error == Error::NoNode {
+                // Somebody has deleted the root. A new connection creates it.
+                self.connection.close();
+            }
+            explain(error, &self.connection.name)
+        })
     }
-}
-
-async fn send<T>(
-    connection: &Connection<Session>,
-    time: Duration,
-    request: impl Future<Output = Result<T, Error>>,
-) -> Reply<T> {
-    connection.within(time, request).await?.map_err(|error| {
-        if error == Error::NoNode {
-            // Somebody has deleted the root. A new connection creates it.
-            connection.close();
-        }
-        explain(error, &connection.name)
-    })
 }
 
 async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<(), Error> {
