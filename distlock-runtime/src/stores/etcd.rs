@@ -10,24 +10,29 @@ mod leases;
 mod client;
 mod messages;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::batches::Queued;
-use self::client::Client;
+use self::client::{Member, link};
 use self::layout::Layout;
-use self::leases::Leases;
-use self::sender::{Request, Sender};
+use self::leases::Shared;
+use self::sender::Request;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::{PREFIX, StoreConfig};
 use super::coordination::CoordinatedStore;
 use super::downloads::Downloads;
+use super::net::link::Link;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
 use crate::LockError;
+use crate::clock::Time;
 use crate::error::invalid;
 use crate::store::Store;
+use crate::sync::Mutex;
 use crate::task::IoThread;
 
 const PORT: u16 = 2379;
@@ -35,30 +40,40 @@ const PORT: u16 = 2379;
 struct Etcd {
     client: Arc<Client>,
     layout: Layout,
-    sender: Arc<Sender>,
-    leases: Arc<Leases>,
     renewals: mpsc::UnboundedSender<Queued<Request>>,
     others: mpsc::UnboundedSender<Queued<Request>>,
     downloads: Downloads,
     _thread: IoThread,
 }
 
+/// What the callers share with the tasks on the store's thread.
+struct Client {
+    target: Arc<Target>,
+    layout: Layout,
+    link: Link<Member>,
+    runtime: Handle,
+    /// The latest leases, by their length in seconds, and whether they are listed.
+    leases: Mutex<HashMap<(i64, bool), Shared>>,
+    /// When a transaction last ended without an answer.
+    last_unanswered: Mutex<Time>,
+}
+
 /// Makes a store. Nothing is sent before the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check("etcd", &[Prefix, ConnectTimeout, Tls, Credentials], &[PoolSize])?;
-    let target = read(config)?;
+    let target = Arc::new(read(config)?);
     let layout = Layout { prefix: config.prefix().unwrap_or(PREFIX).to_owned() };
     let thread = IoThread::start("distlock-etcd").map_err(|error| LockError::no_thread("the store", &error))?;
-    let client = Arc::new(Client::new(target, layout.base(), thread.runtime.clone()));
-    let sender = Arc::new(Sender::new(client.clone()));
-    let leases = Arc::new(Leases::new(client.clone(), layout.clone()));
+    let runtime = thread.runtime.clone();
+    let link = link(target.clone(), layout.base(), runtime.clone());
+    let (leases, last_unanswered) = Default::default();
+    let client = Arc::new(Client { target, layout: layout.clone(), link, runtime, leases, last_unanswered });
     let [renewals, others] = std::array::from_fn(|_| {
         let (requests, queue) = mpsc::unbounded_channel();
-        client.runtime.spawn(sender.clone().run(queue));
+        client.runtime.spawn(client.clone().send_queued(queue));
         requests
     });
-    let etcd =
-        Etcd { client, layout, sender, leases, renewals, others, downloads: Downloads::default(), _thread: thread };
+    let etcd = Etcd { client, layout, renewals, others, downloads: Downloads::default(), _thread: thread };
     Ok(Arc::new(CoordinatedStore::new(etcd.client.target.to_string(), etcd)))
 }
 

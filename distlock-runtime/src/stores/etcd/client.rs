@@ -11,6 +11,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::Client;
 use super::messages::{Authenticate, Authenticated, KeyValue, Range, Txn, TxnAnswer, WatchRequest, Watched};
 use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
@@ -27,12 +28,6 @@ const FRAME_HEADER: usize = 5;
 /// Each repeat goes over a new connection.
 const MOST_REPEATS: usize = 3;
 
-pub(super) struct Client {
-    pub(super) target: Arc<Target>,
-    pub(super) link: Link<Member>,
-    pub(super) runtime: Handle,
-}
-
 pub(super) struct Member {
     http: Http2,
     name: String,
@@ -46,11 +41,6 @@ enum Failure {
 }
 
 impl Client {
-    pub(super) fn new(target: Target, probe: Range, runtime: Handle) -> Client {
-        let target = Arc::new(target);
-        Client { link: link(target.clone(), probe, runtime.clone()), target, runtime }
-    }
-
     /// Reads a range in a transaction of its own.
     pub(super) async fn get(&self, range: Range, time: Duration) -> Reply<Vec<KeyValue>> {
         Ok(self.txn(&Txn::of(vec![range.get()]), time).await?.take_range(0))

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::client::Client;
-use super::layout::Layout;
+use super::Client;
 use super::messages::{Alarms, Members, Range, Status, Txn};
 use crate::store::{Cause, Finding};
 use crate::stores::coordination::Reply;
@@ -11,12 +10,12 @@ use crate::stores::coordination::Reply;
 /// A history of this many revisions should have been compacted.
 const LONG_HISTORY: i64 = 10_000;
 
-pub(super) async fn diagnose(client: &Client, layout: &Layout, time: Duration) -> Vec<Finding> {
+pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
     let version = client.call("/etcdserverpb.Maintenance/Status", &(), time).await.map(version);
     let members = client.call("/etcdserverpb.Cluster/MemberList", &(), time).await;
     let members =
         members.map(|Members { members }| Finding::of_quorum(members.iter().filter(|one| !one.is_learner).count()));
-    let checked = [("version", version), ("replicas", members), ("compaction", compaction(client, layout, time).await)];
+    let checked = [("version", version), ("replicas", members), ("compaction", compaction(client, time).await)];
     let judged = checked.map(|(check, finding)| {
         finding.unwrap_or_else(|error| Finding::unknown(check, error.to_string(), "look it up with `etcdctl`"))
     });
@@ -33,7 +32,7 @@ fn version(Status { version }: Status) -> Finding {
 }
 
 /// etcd doesn't tell its flags. But without compaction, its first revision can still be read.
-async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<Finding> {
+async fn compaction(client: &Client, time: Duration) -> Reply<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
     // Only root may ask in later versions. With an alarm, taking a lock fails and says why.
     let alarms: Alarms = client.call("/etcdserverpb.Maintenance/Alarm", &(), time).await.unwrap_or_default();
@@ -41,7 +40,7 @@ async fn compaction(client: &Client, layout: &Layout, time: Duration) -> Reply<F
         let fix = format!("{fix}, then compact, defragment and disarm; `etcdctl alarm list` has the cause");
         return Ok(Finding::error("compaction", "etcd has raised an alarm, and takes no writes", fix));
     }
-    let first = Txn::of(vec![Range { revision: 1, ..layout.base() }.get()]);
+    let first = Txn::of(vec![Range { revision: 1, ..client.layout.base() }.get()]);
     Ok(match client.txn(&first, time).await.map(|answer| answer.revision()) {
         Err(error) if error.is(Cause::Compacted) => Finding::ok("compaction", "the history is compacted"),
         Err(error) => return Err(error),

@@ -5,20 +5,18 @@
 //! A restart or an election starts every lease again, so one might never end. So long leases, and those of results, are listed with the
 //! hour of their end, and revoked then. The hours are counted in etcd, each by a lease, so no wall clock can end a result early.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join;
 use tokio::sync::watch;
 
-use super::client::{Client, lacks_lease};
-use super::layout::Layout;
+use super::Client;
+use super::client::lacks_lease;
 use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
 use crate::store::{StoreError, is_mark};
 use crate::stores::coordination::Reply;
-use crate::sync::Mutex;
 
 const HOUR: i64 = 3_600;
 
@@ -31,13 +29,6 @@ const MOST_CHECKED_KEYS: u32 = 50;
 /// Further callers don't wait for a grant that takes longer than this. Its connection may be dead.
 const SLOW_GRANT: Duration = Duration::from_secs(2);
 
-pub(super) struct Leases {
-    client: Arc<Client>,
-    layout: Layout,
-    /// By their length in seconds, and whether they are listed.
-    latest: Mutex<HashMap<(i64, bool), Shared>>,
-}
-
 #[derive(Clone, Copy)]
 pub(super) struct Lease {
     pub(super) id: i64,
@@ -45,7 +36,7 @@ pub(super) struct Lease {
     pub(super) last_hour: Option<i64>,
 }
 
-struct Shared {
+pub(super) struct Shared {
     grant: Grant,
     asked: Time,
     keys: u32,
@@ -62,41 +53,37 @@ pub(super) struct Hour {
     first_seen: Time,
 }
 
-impl Leases {
-    pub(super) fn new(client: Arc<Client>, layout: Layout) -> Leases {
-        Leases { client, layout, latest: Mutex::default() }
-    }
-
+impl Client {
     /// Reserves room for one key on a lease that lasts for at least `ttl` from now.
-    pub(super) fn reserve(self: &Arc<Self>, ttl: Duration, name: &str, time: Duration) -> Grant {
+    pub(super) fn reserve_lease(self: &Arc<Self>, ttl: Duration, name: &str, time: Duration) -> Grant {
         let now = Time::now();
         let lease = seconds(ttl, is_mark(name));
         let class = (lease, self.layout.is_result(name) || lease > HOUR);
         let length = |seconds: i64| Duration::from_secs(seconds.unsigned_abs());
-        let most_keys = if self.client.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
+        let most_keys = if self.target.has_identity { MOST_CHECKED_KEYS } else { MOST_KEYS };
         let is_usable = |shared: &&mut Shared| {
             let age = now.saturating_since(shared.asked);
             let works = shared.grant.0.borrow().as_ref().map_or(age < SLOW_GRANT, Result::is_ok);
             works && shared.keys < most_keys && age + ttl <= length(class.0)
         };
-        let mut latest = self.latest.lock();
+        let mut latest = self.leases.lock();
         if let Some(shared) = latest.get_mut(&class).filter(is_usable) {
             shared.keys += 1;
             return shared.grant.clone();
         }
-        let grant = self.ask(class, time.max(SLOW_GRANT));
+        let grant = self.ask_for_lease(class, time.max(SLOW_GRANT));
         latest.retain(|(seconds, _), shared| now.saturating_since(shared.asked) < length(*seconds));
         // The listing is a key of the lease, too.
         latest.insert(class, Shared { grant: grant.clone(), asked: now, keys: 1 + u32::from(class.1) });
         grant
     }
 
-    fn ask(self: &Arc<Self>, (seconds, is_listed): (i64, bool), time: Duration) -> Grant {
+    fn ask_for_lease(self: &Arc<Self>, (seconds, is_listed): (i64, bool), time: Duration) -> Grant {
         let (sender, receiver) = watch::channel(None);
-        let leases = self.clone();
-        self.client.runtime.spawn(async move {
-            let hour = async { if is_listed { leases.read_hour(time).await.map(Some) } else { Ok(None) } };
-            let lease = try_join(leases.grant(seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
+        let client = self.clone();
+        self.runtime.spawn(async move {
+            let hour = async { if is_listed { client.read_hour(time).await.map(Some) } else { Ok(None) } };
+            let lease = try_join(client.grant(seconds, time), hour).await.map(|(Granted { id }, hour)| Lease {
                 id,
                 last_hour: hour.map(|hour| hour.number + seconds / HOUR + 2),
             });
@@ -105,18 +92,13 @@ impl Leases {
         Grant(receiver)
     }
 
-    /// Somebody has revoked a lease.
-    pub(super) fn forget(&self) {
-        self.latest.lock().clear();
-    }
-
     async fn grant(&self, seconds: i64, time: Duration) -> Reply<Granted> {
-        self.client.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time).await
+        self.call("/etcdserverpb.Lease/LeaseGrant", &seconds, time).await
     }
 
     async fn read_hour(&self, time: Duration) -> Reply<Hour> {
         let read = Txn::of(vec![self.layout.hours().get(), self.layout.hour().get()]);
-        let mut answer = self.client.txn(&read, time).await?;
+        let mut answer = self.txn(&read, time).await?;
         let number = answer.take_range(0).first().map_or(0, |hours| hours.version);
         let revision = answer.take_range(1).first().map_or(0, |hour| hour.mod_revision);
         Ok(Hour { number, revision, first_seen: Time::now() })
@@ -135,10 +117,10 @@ impl Leases {
                 Op::put(self.layout.hours().key, String::new(), 0),
             ];
             let next = Txn { compare: vec![self.layout.hour().has_revision(revision)], success, failure: Vec::new() };
-            hour += i64::from(self.client.txn(&next, time).await?.succeeded);
+            hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
-        for listed in self.client.get(self.layout.long_leases_until(hour), time).await? {
-            match self.client.call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time).await {
+        for listed in self.get(self.layout.long_leases_until(hour), time).await? {
+            match self.call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time).await {
                 Err(error) if lacks_lease(&error) => {}
                 revoked => revoked?,
             }

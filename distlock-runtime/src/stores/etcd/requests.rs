@@ -23,7 +23,8 @@ impl Etcd {
     pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
             Err(error) if lacks_lease(&error) => {
-                self.leases.forget();
+                // Somebody has revoked a lease.
+                self.client.leases.lock().clear();
                 self.send_once(scope, operations, time).await
             }
             answer => answer,
@@ -36,7 +37,7 @@ impl Etcd {
         let mut reserved = Vec::new();
         for put in operations.iter_mut().flat_map(Op::puts).filter(|put| put.lease > 0) {
             let ttl = Duration::from_millis(put.lease.unsigned_abs());
-            reserved.push((self.leases.reserve(ttl, &put.key, time), put));
+            reserved.push((self.client.reserve_lease(ttl, &put.key, time), put));
         }
         let mut listings = Vec::new();
         for (grant, put) in reserved {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -13,8 +12,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use super::Client;
 use super::batches::{Kind, Queue, Queued, Scope};
-use super::client::{Client, lacks_lease};
+use super::client::lacks_lease;
 use super::messages::{Op, Txn, TxnAnswer};
 use crate::clock::Time;
 use crate::store::StoreError;
@@ -29,12 +29,6 @@ const HEAD_START: Duration = Duration::from_millis(100);
 /// A caller may give up sooner, but a transaction without an answer puts all its callers in doubt.
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Sender {
-    client: Arc<Client>,
-    /// When a transaction last ended without an answer, in nanoseconds.
-    last_unanswered: AtomicU64,
-}
-
 pub(super) struct Request {
     pub(super) operations: Vec<Op>,
     /// The keys that list the leases of these operations, each with its lease. A transaction may write a key only once.
@@ -43,17 +37,9 @@ pub(super) struct Request {
     pub(super) answer: oneshot::Sender<Reply<TxnAnswer>>,
 }
 
-impl Sender {
-    pub(super) fn new(client: Arc<Client>) -> Sender {
-        Sender { client, last_unanswered: AtomicU64::new(0) }
-    }
-
-    pub(super) fn has_answered_all(&self, since: Time) -> bool {
-        self.last_unanswered.load(Ordering::Acquire) < since.as_nanos()
-    }
-
+impl Client {
     /// Admission control bounds the queue, and a request whose caller is gone is never sent.
-    pub(super) async fn run(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
+    pub(super) async fn send_queued(self: Arc<Self>, mut requests: mpsc::UnboundedReceiver<Queued<Request>>) {
         let (mut queue, mut flights, mut scopes) = (Queue::new(), FuturesUnordered::new(), Vec::<(u64, Scope)>::new());
         let mut overdue = Instant::now();
         for number in 0.. {
@@ -86,7 +72,7 @@ impl Sender {
         let connected = if batch.iter().all(|request| request.answer.is_closed()) {
             Ok(())
         } else {
-            self.client.link.get().await.map(drop)
+            self.link.get().await.map(drop)
         };
         batch.retain(|request| !request.answer.is_closed());
         let answer = match connected {
@@ -121,12 +107,12 @@ impl Sender {
         let listings: BTreeMap<_, _> = batch.iter().flat_map(|request| request.listings.iter().cloned()).collect();
         let mut txn = Txn::of(batch.iter().flat_map(|request| request.operations.iter().cloned()).collect());
         txn.success.extend(listings.into_iter().map(|(key, lease)| Op::put(key, String::new(), lease)));
-        let answer = self.client.txn(&txn, time).await;
+        let answer = self.txn(&txn, time).await;
         if answer.as_ref().is_err_and(StoreError::is_unanswered) {
-            self.last_unanswered.store(Time::now().as_nanos(), Ordering::Release);
+            *self.last_unanswered.lock() = Time::now();
         }
         // A missing answer would read as a key without nodes.
-        let incomplete = || StoreError::unanswered(format!("{} left out a part of its answer", self.client.target));
+        let incomplete = || StoreError::unanswered(format!("{} left out a part of its answer", self.target));
         answer.and_then(|answer| if answer.answers.len() == txn.success.len() { Ok(answer) } else { Err(incomplete()) })
     }
 }

@@ -190,7 +190,7 @@ impl Service for Etcd {
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
-        diagnose(&self.client, &self.layout, time).await
+        diagnose(&self.client, time).await
     }
 
     /// A watch begins at the present, and its beginning causes a read. So a compaction can't hide an event.
@@ -202,13 +202,13 @@ impl Service for Etcd {
     }
 
     fn is_settled(&self, since: Time) -> bool {
-        self.sender.has_answered_all(since)
+        *self.client.last_unanswered.lock() < since
     }
 
     async fn maintain(&self) {
         let mut hour = None;
         loop {
-            if let Err(error) = self.leases.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
+            if let Err(error) = self.client.revoke_overdue(&mut hour, MAINTENANCE / 20).await {
                 debug!(target: "distlock", %error, "overdue leases were not revoked");
             }
             sleep(MAINTENANCE).await;
