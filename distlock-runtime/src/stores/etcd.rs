@@ -3,7 +3,6 @@
 mod service;
 mod diagnose;
 mod layout;
-mod requests;
 mod batches;
 mod sender;
 mod leases;

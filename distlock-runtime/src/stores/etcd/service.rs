@@ -11,7 +11,7 @@ use super::Etcd;
 use super::batches::{Kind, Scope};
 use super::diagnose::diagnose;
 use super::messages::{KeyValue, Op, Range, TimeToLive, Txn, TxnAnswer};
-use super::requests::put;
+use super::sender::put;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{Base, Entry, First, Listed, Node, Page, Reply, Service, Stored, View};
