@@ -34,13 +34,16 @@ pub(super) struct Range {
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) end: String,
-    /// This and the rest are only for reads.
+    /// This and the next two are only for reads.
     #[prost(int64, tag = "3")]
     pub(super) limit: i64,
     #[prost(int64, tag = "4")]
     pub(super) revision: i64,
     #[prost(bool, tag = "8")]
     pub(super) keys_only: bool,
+    /// Only for watches.
+    #[prost(int32, repeated, tag = "5")]
+    pub(super) filters: Vec<i32>,
 }
 
 #[derive(Message)]
@@ -175,17 +178,7 @@ pub(super) struct Authenticated {
 #[derive(Message)]
 pub(super) struct WatchRequest {
     #[prost(message, optional, tag = "1")]
-    create: Option<Watch>,
-}
-
-#[derive(Message)]
-struct Watch {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(string, tag = "2")]
-    end: String,
-    #[prost(int32, repeated, tag = "5")]
-    filters: Vec<i32>,
+    create: Option<Range>,
 }
 
 #[derive(Message)]
@@ -218,7 +211,7 @@ impl Range {
 
     /// The `filters` name the events to leave out.
     pub(super) fn watch(self, filters: Vec<i32>) -> WatchRequest {
-        WatchRequest { create: Some(Watch { key: self.key, end: self.end, filters }) }
+        WatchRequest { create: Some(Range { filters, ..self }) }
     }
 }
 
