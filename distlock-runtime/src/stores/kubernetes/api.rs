@@ -56,6 +56,13 @@ pub(super) struct Call {
     is_of_holder: bool,
 }
 
+impl Found {
+    /// The string at a JSON pointer.
+    pub(super) fn text(&self, path: &str) -> Option<&str> {
+        self.object.pointer(path)?.as_str()
+    }
+}
+
 impl Call {
     pub(super) fn of_holder(self, is_of_holder: bool) -> Call {
         Call { is_of_holder, ..self }
@@ -89,9 +96,9 @@ impl Kubernetes {
         self.call_path(&self.path(rest), call).await
     }
 
-    pub(super) async fn version(&self, time: Duration) -> Reply<String> {
+    pub(super) async fn server_version(&self, time: Duration) -> Reply<String> {
         let found = self.call_path("/version", Call::get(time)).await?;
-        let version = found.and_then(|found| Some(found.object.get("gitVersion")?.as_str()?.to_owned()));
+        let version = found.and_then(|found| found.text("/gitVersion").map(str::to_owned));
         version.ok_or_else(|| StoreError::permanent(format!("{} tells no version", self.cluster.target)))
     }
 
@@ -117,15 +124,12 @@ impl Kubernetes {
             *self.token.lock() = None;
             response = self.send(path, &call).await?;
         }
-        let object: Option<Value> = serde_json::from_slice(response.body()).ok();
-        let detail = |path| object.as_ref().and_then(|status| status.pointer(path)?.as_str());
-        match (response.status().as_u16(), &object) {
-            (404 | 409, _) if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
-            (200..300, Some(object)) => {
-                let date =
-                    response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-                Ok(Some(Found { object: object.clone(), date }))
-            }
+        let date = response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let found = serde_json::from_slice(response.body()).ok().map(|object| Found { object, date });
+        let detail = |path| found.as_ref()?.text(path);
+        match response.status().as_u16() {
+            404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
+            200..300 if found.is_some() => Ok(found),
             _ => Err(explain(&self.cluster.target, response.status(), detail("/message").unwrap_or("no reason"))),
         }
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::api::Found;
 use crate::store::{Save, StoreError};
 use crate::stores::coordination::{Container, Entry, Node, Reply, State, View};
 
@@ -79,21 +80,6 @@ pub(super) fn without_result(version: &str) -> Value {
     json!({ "metadata": { "resourceVersion": version, "annotations": annotations } })
 }
 
-/// The string at a JSON pointer.
-pub(super) fn text<'a>(object: &'a Value, path: &str) -> Option<&'a str> {
-    object.pointer(path)?.as_str()
-}
-
-pub(super) fn expires(lease: &Value) -> Option<SystemTime> {
-    humantime::parse_rfc3339(text(lease, "/metadata/annotations/distlock~1expires")?).ok()
-}
-
-/// A result has expired once both our clock and the server's say so.
-pub(super) fn result(lease: &Value, date: Option<SystemTime>) -> Option<&str> {
-    let has_expired = expires(lease).zip(date).is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
-    text(lease, "/metadata/annotations/distlock~1result").filter(|_| !has_expired)
-}
-
 fn annotations(key: &str, entry: &Entry) -> Value {
     json!({ "distlock/key": key, "distlock/entry": entry.encode() })
 }
@@ -115,64 +101,78 @@ fn identity(entry: &Entry) -> String {
     format!("{}_{}", entry.owner, entry.stored_token())
 }
 
-/// Kubernetes doesn't promise that this is a number of 64 bits.
-pub(super) fn version(lease: &Value) -> Reply<String> {
-    let version = text(lease, "/metadata/resourceVersion").filter(|text| !text.is_empty());
-    let missing = || StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`");
-    version.map(str::to_owned).ok_or_else(missing)
-}
-
-/// `date` is the server's time of the answer.
-pub(super) fn view(lease: &Value, date: Option<SystemTime>) -> Reply<View> {
-    let text = |path| text(lease, path).unwrap_or_default();
-    let number = |path| lease.pointer(path).and_then(Value::as_u64);
-    let version = version(lease)?;
-    let transitions = number("/spec/leaseTransitions").unwrap_or(0);
-    let container = Some(Container { version: version.clone(), transitions });
-    let holder = text("/spec/holderIdentity");
-    if holder.is_empty() {
-        return Ok(View { container, ..View::default() });
+/// Reads a Lease.
+impl Found {
+    /// Kubernetes doesn't promise that this is a number of 64 bits.
+    pub(super) fn version(&self) -> Reply<String> {
+        let version = self.text("/metadata/resourceVersion").filter(|text| !text.is_empty());
+        let missing = || StoreError::unanswered("Kubernetes answered with a Lease that has no `resourceVersion`");
+        version.map(str::to_owned).ok_or_else(missing)
     }
-    // Another client that takes the Lease over leaves our annotation.
-    let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
-        .filter(|entry| identity(entry) == holder);
-    let entry = ours.unwrap_or_else(|| {
-        let ttl = number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
-        let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
-        Entry { state: State::Holds, ttl, since, written, ..Entry::foreign(holder) }
-    });
-    let mut uid = DefaultHasher::new();
-    text("/metadata/uid").hash(&mut uid);
-    // A Lease with a finalizer survives its deletion, and would keep its holder.
-    let has_to_stay = lease.pointer("/metadata/finalizers/0").is_some() || result(lease, date).is_some();
-    let node = Node {
-        revision: version.parse().ok(),
-        version,
-        age: date.and_then(|date| age(lease, date.min(SystemTime::now()))).unwrap_or_default(),
-        owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_to_stay,
-        ..Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), 0)
-    };
-    Ok(View { nodes: vec![node], result: None, container })
+
+    pub(super) fn view(&self) -> Reply<View> {
+        let text = |path| self.text(path).unwrap_or_default();
+        let number = |path| self.object.pointer(path).and_then(Value::as_u64);
+        let version = self.version()?;
+        let transitions = number("/spec/leaseTransitions").unwrap_or(0);
+        let container = Some(Container { version: version.clone(), transitions });
+        let holder = text("/spec/holderIdentity");
+        if holder.is_empty() {
+            return Ok(View { container, ..View::default() });
+        }
+        // Another client that takes the Lease over leaves our annotation.
+        let ours = Entry::decode(text("/metadata/annotations/distlock~1entry").as_bytes())
+            .filter(|entry| identity(entry) == holder);
+        let entry = ours.unwrap_or_else(|| {
+            let ttl = number("/spec/leaseDurationSeconds").map_or(UNSTATED_DURATION, Duration::from_secs);
+            let [since, written] = ["/spec/acquireTime", "/spec/renewTime"].map(|path| millis(text(path)).unwrap_or(0));
+            Entry { state: State::Holds, ttl, since, written, ..Entry::foreign(holder) }
+        });
+        let mut uid = DefaultHasher::new();
+        text("/metadata/uid").hash(&mut uid);
+        // A Lease with a finalizer survives its deletion, and would keep its holder.
+        let has_to_stay = self.object.pointer("/metadata/finalizers/0").is_some() || self.result().is_some();
+        let node = Node {
+            revision: version.parse().ok(),
+            version,
+            age: self.age().unwrap_or_default(),
+            owns_container: text("/metadata/labels/app.kubernetes.io~1managed-by") == "distlock" && !has_to_stay,
+            ..Node::new(text("/metadata/name").to_owned(), entry, uid.finish().cast_signed(), 0)
+        };
+        Ok(View { nodes: vec![node], result: None, container })
+    }
+
+    pub(super) fn expires(&self) -> Option<SystemTime> {
+        humantime::parse_rfc3339(self.text("/metadata/annotations/distlock~1expires")?).ok()
+    }
+
+    /// A result has expired once both our clock and the server's say so.
+    pub(super) fn result(&self) -> Option<&str> {
+        let has_expired =
+            self.expires().zip(self.date).is_some_and(|(expires, date)| expires < date.min(SystemTime::now()));
+        self.text("/metadata/annotations/distlock~1result").filter(|_| !has_expired)
+    }
+
+    /// Returns `None` if no key has this Lease.
+    pub(super) fn key(&self) -> Option<&str> {
+        let own = self.text("/metadata/name")?;
+        [self.text("/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
+    }
+
+    /// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks, and trusts none alone. It counts from the
+    /// later of two times: the server's note of the last write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is
+    /// the earlier of our time and that of the answer, which a proxy may have replaced.
+    fn age(&self) -> Option<Duration> {
+        let now = self.date?.min(SystemTime::now());
+        let writes = self.object.pointer("/metadata/managedFields")?.as_array().filter(|writes| !writes.is_empty())?;
+        let times = writes.iter().map(|write| write.get("time")).chain([self.object.pointer("/spec/renewTime")]);
+        let times: Option<Vec<_>> = times.map(|time| humantime::parse_rfc3339(time?.as_str()?).ok()).collect();
+        now.duration_since(times?.into_iter().max()?).ok()?.checked_sub(CLOCK_MARGIN)
+    }
 }
 
 fn millis(time: &str) -> Option<u64> {
     humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis().try_into().ok()
-}
-
-/// Returns `None` if no key has this Lease.
-pub(super) fn key(lease: &Value) -> Option<&str> {
-    let own = text(lease, "/metadata/name")?;
-    [text(lease, "/metadata/annotations/distlock~1key"), Some(own)].into_iter().flatten().find(|key| name(key) == own)
-}
-
-/// Nothing expires in Kubernetes, and a new process has observed nothing. So it needs clocks, and trusts none alone. It counts from the
-/// later of two times: the server's note of the last write, which servers before 1.25 don't update, and the holder's `renewTime`. `now` is
-/// the earlier of our time and that of the answer, which a proxy may have replaced.
-fn age(lease: &Value, now: SystemTime) -> Option<Duration> {
-    let writes = lease.pointer("/metadata/managedFields")?.as_array().filter(|writes| !writes.is_empty())?;
-    let times = writes.iter().map(|write| write.get("time")).chain([lease.pointer("/spec/renewTime")]);
-    let times: Option<Vec<_>> = times.map(|time| humantime::parse_rfc3339(time?.as_str()?).ok()).collect();
-    now.duration_since(times?.into_iter().max()?).ok()?.checked_sub(CLOCK_MARGIN)
 }
 
 #[cfg(test)]
@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn node(lease: &Value, date: Option<SystemTime>) -> Node {
-        view(lease, date).unwrap().nodes.remove(0)
+        Found { object: lease.clone(), date }.view().unwrap().nodes.remove(0)
     }
 
     #[test]

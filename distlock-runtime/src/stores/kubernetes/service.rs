@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::api::{Call, Found, Kubernetes};
-use super::lease::{self, text};
+use super::lease;
 use crate::clock::Time;
 use crate::store::{Finding, Lock, LockMode, SHORT_RESULT, SavedResult, StoreError, Unsupported};
 use crate::stores::coordination::{
@@ -39,7 +39,7 @@ impl Kubernetes {
     }
 
     async fn view(&self, rest: &str, call: Call) -> Reply<Option<View>> {
-        self.call(rest, call).await?.map(|found| lease::view(&found.object, found.date)).transpose()
+        self.call(rest, call).await?.map(|found| found.view()).transpose()
     }
 
     fn key(&self, lock: &Lock<'_>) -> String {
@@ -57,13 +57,15 @@ impl Kubernetes {
         while let Some(cursor) = next {
             let leases;
             (leases, next) = self.page(&format!("{}%3Ddistlock", lease::LABEL), &cursor, time).await?;
-            for Found { object, date } in leases {
-                match lease::view(&object, date)?.nodes.pop() {
+            for found in leases {
+                match found.view()?.nodes.pop() {
                     Some(node) if node.entry.state == State::Holds && node.age > node.entry.ttl => {
                         self.remove(&lock, &node).await?;
                     }
-                    None if lease::expires(&object).is_some() && lease::result(&object, date).is_none() => {
-                        self.delete(&object, time).await?;
+                    None if found.expires().is_some() && found.result().is_none() => {
+                        let name = found.text("/metadata/name").unwrap_or("-");
+                        let call = Call::with_body(Method::DELETE, &lease::unchanged(&found.version()?), time);
+                        self.call(&format!("/{name}"), call).await?;
                     }
                     _ => {}
                 }
@@ -72,21 +74,15 @@ impl Kubernetes {
         Ok(())
     }
 
-    async fn delete(&self, lease: &Value, time: Duration) -> Reply<bool> {
-        let name = text(lease, "/metadata/name").unwrap_or("-");
-        let call = Call::with_body(Method::DELETE, &lease::unchanged(&lease::version(lease)?), time);
-        Ok(self.call(&format!("/{name}"), call).await?.is_some())
-    }
-
     async fn page(&self, selector: &str, cursor: &str, time: Duration) -> Reply<Page<Found>> {
         let query =
             format!("?limit=500&labelSelector={selector}&continue={}", utf8_percent_encode(cursor, NON_ALPHANUMERIC));
-        let Some(Found { object, date }) = self.call(&query, Call::get(time)).await? else {
+        let Some(list) = self.call(&query, Call::get(time)).await? else {
             return Ok((Vec::new(), None));
         };
-        let items = object.get("items").and_then(Value::as_array).into_iter().flatten();
-        let next = text(&object, "/metadata/continue").filter(|next| !next.is_empty());
-        Ok((items.map(|item| Found { object: item.clone(), date }).collect(), next.map(str::to_owned)))
+        let items = list.object.get("items").and_then(Value::as_array).into_iter().flatten();
+        let next = list.text("/metadata/continue").filter(|next| !next.is_empty());
+        Ok((items.map(|item| Found { object: item.clone(), date: list.date }).collect(), next.map(str::to_owned)))
     }
 }
 
@@ -120,9 +116,9 @@ impl Service for Kubernetes {
     }
 
     async fn read(&self, lock: &Lock<'_>) -> Reply<View> {
-        let Some(Found { object, date }) = self.get(lock).await? else { return Ok(View::default()) };
-        let result = lease::result(&object, date).filter(|_| lock.idempotent).map(str::to_owned);
-        Ok(View { result, ..lease::view(&object, date)? })
+        let Some(found) = self.get(lock).await? else { return Ok(View::default()) };
+        let result = found.result().filter(|_| lock.idempotent).map(str::to_owned);
+        Ok(View { result, ..found.view()? })
     }
 
     /// A caller that was refused before only reads, because the Lease is probably still held.
@@ -167,25 +163,24 @@ impl Service for Kubernetes {
     }
 
     async fn forget(&self, lock: &Lock<'_>) -> Reply<bool> {
-        let found = self.get(lock).await?.filter(|found| lease::result(&found.object, found.date).is_some());
-        let Some(Found { object, .. }) = found else { return Ok(false) };
-        let patch = lease::without_result(&lease::version(&object)?);
+        let found = self.get(lock).await?.filter(|found| found.result().is_some());
+        let Some(found) = found else { return Ok(false) };
+        let patch = lease::without_result(&found.version()?);
         let changed = || StoreError::transient("the Lease has changed meanwhile");
         self.patch(&lease::name(&self.key(lock)), &patch, lock.timeout).await?.map(|_| true).ok_or_else(changed)
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Reply<Option<SavedResult>> {
-        let found = self.get(lock).await?.filter(|found| lease::result(&found.object, found.date).is_some());
-        Ok(found.map(|found| SavedResult { expires: lease::expires(&found.object), remaining: None }))
+        let found = self.get(lock).await?.filter(|found| found.result().is_some());
+        Ok(found.map(|found| SavedResult { expires: found.expires(), remaining: None }))
     }
 
     async fn base(&self, time: Duration) -> Reply<Option<Stored>> {
-        let Some(Found { object, .. }) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
+        let Some(found) = self.call(&format!("/{TOKENS}"), Call::get(time)).await? else {
             return Ok(None);
         };
-        let value = text(&object, "/metadata/annotations/distlock~1base").unwrap_or_default();
-        Stored::parse(value.as_bytes(), text(&object, "/metadata/annotations/distlock~1last"), lease::version(&object)?)
-            .map(Some)
+        let value = found.text("/metadata/annotations/distlock~1base").unwrap_or_default();
+        Stored::parse(value.as_bytes(), found.text("/metadata/annotations/distlock~1last"), found.version()?).map(Some)
     }
 
     async fn set_base(&self, old: Option<&Stored>, new: Base, time: Duration) -> Reply<bool> {
@@ -200,22 +195,22 @@ impl Service for Kubernetes {
 
     async fn keys(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<Listed>> {
         let (leases, next) = self.page("", cursor, time).await?;
-        let listed = leases.iter().filter_map(|Found { object, date }| {
-            let key = lease::key(object)?.strip_prefix(&self.cluster.prefix)?.to_owned();
-            Some(lease::view(object, *date).map(|view| Listed { key, view: Some(view) }))
+        let listed = leases.iter().filter_map(|found| {
+            let key = found.key()?.strip_prefix(&self.cluster.prefix)?.to_owned();
+            Some(found.view().map(|view| Listed { key, view: Some(view) }))
         });
         Ok((listed.collect::<Reply<_>>()?, next))
     }
 
     async fn results(&self, _: &str, cursor: &str, time: Duration) -> Reply<Page<String>> {
         let (leases, next) = self.page("", cursor, time).await?;
-        let saved = leases.iter().filter(|found| lease::result(&found.object, found.date).is_some());
-        let keys = saved.filter_map(|found| lease::key(&found.object)?.strip_prefix(&self.cluster.prefix));
+        let saved = leases.iter().filter(|found| found.result().is_some());
+        let keys = saved.filter_map(|found| found.key()?.strip_prefix(&self.cluster.prefix));
         Ok((keys.map(str::to_owned).collect(), next))
     }
 
     async fn diagnose(&self, time: Duration) -> Vec<Finding> {
-        let version = match self.version(time).await {
+        let version = match self.server_version(time).await {
             Ok(version) => Finding::of_version("Kubernetes", &version, "1.25"),
             Err(error) => Finding::unknown("version", error.to_string(), "look it up with `kubectl version`"),
         };
