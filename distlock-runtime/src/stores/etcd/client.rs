@@ -194,9 +194,7 @@ impl Failure {
 
     fn explain(self, name: &str) -> StoreError {
         let (code, message) = match self {
-            Failure::Broken(Broken { why, .. }) => {
-                return StoreError::interrupted(format!("the connection to {name} broke ({why})"));
-            }
+            Failure::Broken(broken) => return broken.explain(name),
             Failure::Status { code, message } => (code, message),
         };
         let text = format!("{name} answered: {message}");

@@ -16,7 +16,7 @@ use crate::LockError;
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::coordination::Reply;
-use crate::stores::net::http2::{Broken, Response};
+use crate::stores::net::http2::Response;
 use crate::stores::net::link::Link;
 use crate::stores::net::target::Target;
 use crate::sync::Mutex;
@@ -157,8 +157,7 @@ impl Kubernetes {
             };
             time = deadline.remaining();
             if !may_repeat || time < SHORTEST_REPEAT {
-                let broke = |Broken { why, .. }| format!("the connection to {} broke ({why})", connection.name);
-                return response.map_err(|broken| StoreError::interrupted(broke(broken)));
+                return response.map_err(|broken| broken.explain(&connection.name));
             }
         }
     }

@@ -58,6 +58,12 @@ pub(crate) struct Broken {
     pub(crate) is_unprocessed: bool,
 }
 
+impl Broken {
+    pub(crate) fn explain(&self, server: &str) -> StoreError {
+        StoreError::interrupted(format!("the connection to {server} broke ({})", self.why))
+    }
+}
+
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Socket for T {}
