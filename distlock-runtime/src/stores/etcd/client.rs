@@ -182,10 +182,6 @@ const NO_LEASE: &str = "requested lease not found";
 /// Refusals that pass. Their codes differ between versions.
 const TRANSIENT: [&str; 4] = ["too many requests", "auth store is old", "not supported for learner", NO_LEASE];
 
-pub(super) fn lacks_lease(error: &StoreError) -> bool {
-    error.is(Cause::LeaseNotFound)
-}
-
 impl Failure {
     fn needs_login(&self) -> bool {
         let signs = ["invalid auth token", "revision of auth store is old", "user name is empty"];

@@ -12,10 +12,9 @@ use futures_util::future::try_join;
 use tokio::sync::watch;
 
 use super::Client;
-use super::client::lacks_lease;
 use super::messages::{Granted, Op, Txn};
 use crate::clock::Time;
-use crate::store::{StoreError, is_mark};
+use crate::store::{Cause, StoreError, is_mark};
 use crate::stores::coordination::Reply;
 
 const HOUR: i64 = 3_600;
@@ -121,7 +120,7 @@ impl Client {
         }
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
             match self.call("/etcdserverpb.Lease/LeaseRevoke", &listed.lease, time).await {
-                Err(error) if lacks_lease(&error) => {}
+                Err(error) if error.is(Cause::LeaseNotFound) => {}
                 revoked => revoked?,
             }
         }

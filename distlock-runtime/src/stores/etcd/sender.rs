@@ -15,11 +15,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batches::{Kind, Queue, Queued, Scope};
-use super::client::lacks_lease;
 use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::clock::Time;
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 use crate::stores::coordination::Reply;
 
 /// One transaction is prepared while the other waits for the disks.
@@ -47,7 +46,7 @@ pub(super) fn put(key: String, value: String, ttl: Duration) -> Op {
 impl Etcd {
     pub(super) async fn send(&self, scope: Scope, operations: Vec<Op>, time: Duration) -> Reply<TxnAnswer> {
         match self.send_once(scope, operations.clone(), time).await {
-            Err(error) if lacks_lease(&error) => {
+            Err(error) if error.is(Cause::LeaseNotFound) => {
                 // Somebody has revoked a lease.
                 self.client.leases.lock().clear();
                 self.send_once(scope, operations, time).await
@@ -127,7 +126,7 @@ impl Client {
         };
         match answer {
             // One request that etcd refuses fails them all.
-            Err(error) if (!error.is_transient() || lacks_lease(&error)) && batch.len() > 1 => {
+            Err(error) if (!error.is_transient() || error.is(Cause::LeaseNotFound)) && batch.len() > 1 => {
                 join_all(batch.into_iter().map(|request| Box::pin(self.send_alone(request)))).await;
             }
             Err(error) => batch.into_iter().for_each(|request| drop(request.answer.send(Err(error.clone())))),
