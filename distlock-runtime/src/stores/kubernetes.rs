@@ -60,8 +60,8 @@ fn read(
     }
     let (mut namespace, mut token_file) =
         (parsed.location.trim_end_matches('/').to_owned(), parsed.parameters.get("token_file").map(PathBuf::from));
-    let Server { hosts, base_path, is_tls } = if let Some(server) = parsed.parameters.get("server") {
-        Server::parse(server, &config)?
+    let (hosts, base_path, is_tls) = if let Some(server) = parsed.parameters.get("server") {
+        explicit_server(server, &config)?
     } else {
         let host = pod_server(variable)?;
         let mounted = |name| {
@@ -82,7 +82,7 @@ fn read(
         if namespace.is_empty() {
             std::fs::read_to_string(mounted("namespace")?).unwrap_or_default().trim().clone_into(&mut namespace);
         }
-        Server { hosts: vec![host], base_path: String::new(), is_tls: true }
+        (vec![host], String::new(), true)
     };
     if namespace.len() > 63 || namespace.contains('.') || !lease::is_name(&namespace) {
         return Err(invalid(
@@ -100,30 +100,22 @@ fn read(
     })
 }
 
-struct Server {
-    hosts: Vec<Host>,
-    base_path: String,
-    is_tls: bool,
-}
-
-impl Server {
-    fn parse(server: &str, config: &StoreConfig) -> Result<Server, LockError> {
-        let is_tls = !server.contains("http://");
-        let location = server.replace(if is_tls { "https://" } else { "http://" }, "");
-        let (hosts, path) = location.split_at(location.find('/').unwrap_or(location.len()));
-        let hosts = Host::list(hosts, if is_tls { 443 } else { 80 })?;
-        if !path.chars().all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c)) || path.contains("//") {
-            return Err(invalid("url", "write the path of `server` once, behind the last host, and without a query"));
-        }
-        let is_local =
-            |host: &Host| host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
-            let exception =
-                "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
-            return Err(invalid("url", format!("the `server` must use `https://`; {exception}")));
-        }
-        Ok(Server { hosts, base_path: path.trim_end_matches('/').to_owned(), is_tls })
+/// Returns the hosts, the base path, and whether they have TLS.
+fn explicit_server(server: &str, config: &StoreConfig) -> Result<(Vec<Host>, String, bool), LockError> {
+    let is_tls = !server.contains("http://");
+    let location = server.replace(if is_tls { "https://" } else { "http://" }, "");
+    let (hosts, path) = location.split_at(location.find('/').unwrap_or(location.len()));
+    let hosts = Host::list(hosts, if is_tls { 443 } else { 80 })?;
+    if !path.chars().all(|c| c.is_ascii_alphanumeric() || "/-._~:%".contains(c)) || path.contains("//") {
+        return Err(invalid("url", "write the path of `server` once, behind the last host, and without a query"));
     }
+    let is_local = |host: &Host| host.name == "localhost" || host.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if !is_tls && (!hosts.iter().all(is_local) || config.certificates.option().is_some()) {
+        let exception =
+            "only a proxy on this machine, such as `kubectl proxy`, may have `http://`, without certificates";
+        return Err(invalid("url", format!("the `server` must use `https://`; {exception}")));
+    }
+    Ok((hosts, path.trim_end_matches('/').to_owned(), is_tls))
 }
 
 fn pod_server(variable: impl Fn(&str) -> Option<String>) -> Result<Host, LockError> {
