@@ -74,14 +74,6 @@ pub struct Saving<R> {
     pub(super) result_type: ResultType,
 }
 
-impl<R, G> Fallback<R, G> {
-    /// The same for an idempotent call.
-    #[must_use]
-    pub fn saving(self, saving: Saving<R>) -> Fallback<R, G> {
-        Fallback { saving: Some(saving), ..self }
-    }
-}
-
 /// The way to settle that a return type brings with it.
 pub fn by_outcome<R: Outcome>() -> Fallback<R, ()> {
     let lost = |(), returned: R, error| if returned.is_failure() { returned } else { R::lock_failed(error) };
@@ -112,6 +104,12 @@ pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrEl
 }
 
 impl<R, G> Fallback<R, G> {
+    /// The same for an idempotent call.
+    #[must_use]
+    pub fn saving(self, saving: Saving<R>) -> Fallback<R, G> {
+        Fallback { saving: Some(saving), ..self }
+    }
+
     /// The function did not run, or not to its end.
     pub(super) fn failed(self, error: LockError) -> R {
         (self.failed)(self.given, error)
