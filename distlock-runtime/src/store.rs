@@ -77,7 +77,6 @@
 mod answers;
 mod error;
 mod finding;
-mod forward;
 mod lock;
 mod marks;
 mod owned;
@@ -126,6 +125,8 @@ use crate::FencingToken;
 ///
 /// Don't block the thread in a future. Work in `spawn_blocking` or in a spawned task goes on after the future was dropped, and may set the
 /// lock later. So `release` must wait for that work, or answer [`settled: false`](Released::settled).
+// Through an `Arc`, several lock managers can share a store.
+#[auto_impl::auto_impl(Arc)]
 // The default methods name their parameters for the documentation.
 #[allow(unused_variables)]
 pub trait Store: fmt::Debug + Send + Sync + 'static {

@@ -26,13 +26,15 @@ pub(super) type Replies<'a, T> = BoxFuture<'a, Vec<Result<T, BackendError>>>;
 pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
 
 /// Keeps locks. Any of its futures may be dropped at any time, and the outcome is then unknown.
+#[auto_impl::auto_impl(Arc)]
+// The default methods name their parameters, so that `auto_impl` can forward them.
+#[allow(unused_variables)]
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Connects the running Tokio runtime: the caller's, and the watchdog's.
     fn prepare(&self) -> Reply<'_, ()>;
 
     /// Numbers the server that has `key`. Each server gets its own batches, so that a slow one delays no other.
     fn place(&self, key: &str) -> usize {
-        let _ = key;
         0
     }
 
@@ -47,7 +49,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// distlock doesn't call this. It exists for wrappers that forward it.
-    fn passed_on(&self, _: Entry<'_>) {}
+    fn passed_on(&self, entry: Entry<'_>) {}
 
     /// The store that a lock manager can use in place of this backend. Only distlock implements this.
     fn __store(&self) -> Option<Arc<dyn Store>> {
@@ -69,7 +71,6 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Reports the locks that are handed over to `waiter`, until the subscription fails.
     fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
-        let _ = (waiter, listener);
         Box::pin(std::future::pending())
     }
 
@@ -101,7 +102,6 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns a new fencing token if all entries are held.
     fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
-        let _ = entries;
         Box::pin(ready(Err(BackendError::lasting("the backend has no fencing tokens for locks that are held"))))
     }
 
@@ -113,68 +113,6 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Releases each entry. The answers are in the order of the entries.
     fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released>;
-}
-
-impl<B: Backend + ?Sized> Backend for Arc<B> {
-    fn prepare(&self) -> Reply<'_, ()> {
-        (**self).prepare()
-    }
-
-    fn place(&self, key: &str) -> usize {
-        (**self).place(key)
-    }
-
-    fn reuses_values(&self) -> bool {
-        (**self).reuses_values()
-    }
-
-    fn acquires_all_at_once(&self) -> bool {
-        (**self).acquires_all_at_once()
-    }
-
-    fn only_exclusive(&self) -> Option<&'static str> {
-        (**self).only_exclusive()
-    }
-
-    fn passed_on(&self, entry: Entry<'_>) {
-        (**self).passed_on(entry);
-    }
-
-    fn __store(&self) -> Option<Arc<dyn Store>> {
-        (**self).__store()
-    }
-
-    fn acquire<'a>(&'a self, entry: Entry<'a>, attempt: Attempt, route: RouteSlot<'a>) -> Reply<'a, Acquired> {
-        (**self).acquire(entry, attempt, route)
-    }
-
-    fn wait<'a>(&'a self, entry: Entry<'a>, route: RouteSlot<'a>) -> Reply<'a, Turn> {
-        (**self).wait(entry, route)
-    }
-
-    fn listen<'a>(&'a self, waiter: &'a str, listener: &'a dyn Listener) -> BoxFuture<'a, BackendError> {
-        (**self).listen(waiter, listener)
-    }
-
-    fn acquire_all<'a>(&'a self, entries: &'a [Entry<'a>], route: RouteSlot<'a>) -> Reply<'a, AcquiredAll> {
-        (**self).acquire_all(entries, route)
-    }
-
-    fn mint<'a>(&'a self, entries: &'a [Entry<'a>]) -> Reply<'a, Option<FencingToken>> {
-        (**self).mint(entries)
-    }
-
-    fn release<'a>(&'a self, entry: Entry<'a>) -> Reply<'a, Released> {
-        (**self).release(entry)
-    }
-
-    fn renew<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Renewed> {
-        (**self).renew(entries)
-    }
-
-    fn release_all<'a>(&'a self, entries: &'a [Entry<'a>]) -> Replies<'a, Released> {
-        (**self).release_all(entries)
-    }
 }
 
 /// The connection of an attempt. A release over it can't overtake that attempt.
