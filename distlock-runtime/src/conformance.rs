@@ -148,43 +148,45 @@ impl Tested {
         answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
     }
 
+    /// Asks for locks whose keys must have no result.
+    async fn attempt(&self, locks: &[Lock<'_>]) -> Result<Grant, Refusal> {
+        match self.ask(locks).await {
+            Acquired::Granted(grant) => Ok(grant),
+            Acquired::Refused(refusal) => Err(refusal),
+            Acquired::Done(result) => panic!(
+                "`acquire` answered `{}` with the result `{result}`; only an idempotent lock has one, until its time is over",
+                locks[0].key
+            ),
+        }
+    }
+
     async fn is_granted(&self, lock: Lock<'_>) -> bool {
-        matches!(self.ask(&[lock]).await, Acquired::Granted(_))
+        self.attempt(&[lock]).await.is_ok()
     }
 
     async fn granted(&self, lock: Lock<'_>) -> Grant {
         let Lock { key, owner, mode, .. } = lock;
         let option = if mode.is_shared() || lock.fenced { ", or refuse this option in `check`" } else { "" };
-        match self.ask(&[lock]).await {
-            Acquired::Granted(grant) => grant,
-            Acquired::Refused(Refusal { holder, .. }) => {
-                panic!(
-                    "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
-                )
-            }
-            Acquired::Done(result) => not_done(key, &result),
-        }
+        self.attempt(&[lock]).await.unwrap_or_else(|Refusal { holder, .. }| {
+            panic!(
+                "`acquire` must grant `{key}` to {owner} ({mode:?}){option}. It answered that {holder} holds the lock"
+            )
+        })
     }
 
     async fn refused(&self, lock: Lock<'_>) -> Refusal {
         let Lock { key, owner, mode, .. } = lock;
-        match self.ask(&[lock]).await {
-            Acquired::Refused(refusal) => refusal,
-            Acquired::Granted(_) => {
-                panic!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it")
-            }
-            Acquired::Done(result) => not_done(key, &result),
-        }
+        let text = format!("`acquire` granted `{key}` to {owner} ({mode:?}), but another caller holds it");
+        self.attempt(&[lock]).await.expect_err(&text)
     }
 
     /// Asks until all locks are granted. What a refused attempt has left is released first, as distlock does it.
     async fn granted_in_the_end(&self, locks: &[Lock<'_>]) -> Grant {
         let begun = Instant::now();
         loop {
-            let Refusal { index, holder, unsettled, .. } = match self.ask(locks).await {
-                Acquired::Granted(grant) => return grant,
-                Acquired::Refused(refusal) => refusal,
-                Acquired::Done(result) => not_done(locks[0].key, &result),
+            let Refusal { index, holder, unsettled, .. } = match self.attempt(locks).await {
+                Ok(grant) => return grant,
+                Err(refusal) => refusal,
             };
             let key = locks[index].key;
             assert!(
@@ -262,13 +264,6 @@ impl Tested {
         self.release(locks, &|index, answer| answers.lock()[index].push(answer)).await;
         answers.into_inner()
     }
-}
-
-/// The store has answered with a result that it must not have.
-fn not_done(key: &str, result: &str) -> ! {
-    panic!(
-        "`acquire` answered `{key}` with the result `{result}`; only an idempotent lock has one, until its time is over"
-    )
 }
 
 /// All that a store has answered for one lock.

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{LONG, Rule, SHORT, Tested, joined, rules};
-use crate::store::{Acquired, Lock};
+use crate::store::Lock;
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules!(
@@ -129,10 +129,7 @@ async fn a_lease_lasts_for_its_ttl(store: Tested) {
 
 /// Acquires a lock after a lease that began at `begun`, with the ttl `SHORT`.
 async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
-    let promised = match store.ask(&[lock]).await {
-        Acquired::Refused(refusal) => begun.elapsed() + refusal.remaining,
-        Acquired::Granted(_) | Acquired::Done(_) => SHORT,
-    };
+    let promised = store.attempt(&[lock]).await.err().map_or(SHORT, |refusal| begun.elapsed() + refusal.remaining);
     store.granted_in_the_end(&[lock]).await;
     let lease = promised.min(begun.elapsed());
     // The clock of a server may count in milliseconds.
@@ -170,7 +167,7 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     let keys = ["conformance:several:1", "conformance:several:2", "conformance:several:3"];
     let first = store.lock("anna");
     let anna = keys.map(|key| Lock { key, ..first });
-    none_if_one_is_held(&store, &anna, "a lock").await;
+    none_if_one_is_held(&store, &anna).await;
     // An answer may be lost, so that the caller asks again.
     for _ in 0..2 {
         store.granted_in_the_end(&anna).await;
@@ -178,16 +175,12 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     store.release_all(&anna, &[true; 3]).await;
 }
 
-/// Checks that a caller gets none of its locks while ben holds the second one. `name` is what a message calls ben's lock.
-pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 3], name: &str) {
+/// Checks that a caller gets none of its locks while ben holds the second one.
+pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 3]) {
     let ben = store.on(locks[1].key).lock("ben");
     store.granted(ben).await;
-    match store.ask(locks).await {
-        Acquired::Refused(refusal) => {
-            assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
-        }
-        other => panic!("{name} has two holders: {other:?}"),
-    }
+    let refusal = store.attempt(locks).await.expect_err("an exclusive lock has two holders");
+    assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
     store.on(locks[0].key).free().await;
     store.on(locks[2].key).free().await;
     store.released(ben).await;

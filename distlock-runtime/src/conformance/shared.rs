@@ -125,7 +125,7 @@ async fn several_shared_locks_are_acquired_or_none(store: Tested) {
     for mode in modes(&store, 2) {
         let first = store.shared(mode, "anna");
         let anna = keys.map(|key| Lock { key, ..first });
-        none_if_one_is_held(&store, &anna, "an exclusive lock").await;
+        none_if_one_is_held(&store, &anna).await;
         let cara = store.on(keys[2]).shared(mode, "cara");
         store.granted(cara).await;
         store.granted_in_the_end(&anna).await;
