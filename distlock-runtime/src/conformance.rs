@@ -17,6 +17,7 @@ mod managed;
 mod tests;
 
 use std::any::Any;
+use std::fmt::Display;
 use std::ops::Deref;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -95,7 +96,7 @@ struct Rule {
 /// Begins to check rules, each of which is a function. Each gets the store with a key that is named after the rule.
 macro_rules! rules {
     ($store:expr, $($rule:ident),+ $(,)?) => {
-        vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.on(concat!("conformance:", stringify!($rule))))) }),+]
+        vec![$(Rule { name: stringify!($rule), task: tokio::spawn($rule($store.on(stringify!($rule)))) }),+]
     };
 }
 use rules;
@@ -116,9 +117,14 @@ impl Deref for Tested {
 }
 
 impl Tested {
-    /// The same store, with another key.
-    fn on(&self, key: &'static str) -> Tested {
-        Tested { key, ..self.clone() }
+    /// The same store, with `name` appended to the key. The few keys that a test makes stay in memory.
+    fn on(&self, name: impl Display) -> Tested {
+        Tested { key: format!("{}:{name}", self.key).leak(), ..self.clone() }
+    }
+
+    /// The locks of one acquisition, on the keys with the numbers 1 to `N`.
+    fn several<const N: usize>(&self, lock: Lock<'static>) -> [Lock<'static>; N] {
+        std::array::from_fn(|index| Lock { key: self.on(index + 1).key, ..lock })
     }
 
     /// An exclusive lock for a new acquisition by `owner`.

@@ -152,8 +152,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
 }
 
 async fn each_of_many_locks_has_its_answer(store: Tested) {
-    let keys: Vec<_> = (0..600).map(|number| format!("conformance:many:{number}")).collect();
-    let locks: Vec<_> = keys.iter().map(|key| Lock { key, ..store.lock("anna") }).collect();
+    let locks: Vec<_> = (0..600).map(|number| store.on(number).lock("anna")).collect();
     // One by one, a busy server would take longer than the first lease lasts.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
@@ -164,10 +163,7 @@ async fn each_of_many_locks_has_its_answer(store: Tested) {
 }
 
 async fn several_locks_are_acquired_or_none(store: Tested) {
-    let keys = ["conformance:several:1", "conformance:several:2", "conformance:several:3"];
-    let first = store.lock("anna");
-    let anna = keys.map(|key| Lock { key, ..first });
-    none_if_one_is_held(&store, &anna).await;
+    let anna = none_if_one_is_held(&store, store.lock("anna")).await;
     // An answer may be lost, so that the caller asks again.
     for _ in 0..2 {
         store.granted_in_the_end(&anna).await;
@@ -175,13 +171,14 @@ async fn several_locks_are_acquired_or_none(store: Tested) {
     store.release_all(&anna, &[true; 3]).await;
 }
 
-/// Checks that a caller gets none of its locks while ben holds the second one.
-pub(super) async fn none_if_one_is_held(store: &Tested, locks: &[Lock<'static>; 3]) {
-    let ben = store.on(locks[1].key).lock("ben");
+/// Checks that a caller gets `lock` on none of three keys while ben holds the second one. Returns the caller's locks.
+pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> [Lock<'static>; 3] {
+    let (locks, ben) = (store.several(lock), store.on(2).lock("ben"));
     store.granted(ben).await;
-    let refusal = store.attempt(locks).await.expect_err("an exclusive lock has two holders");
+    let refusal = store.attempt(&locks).await.expect_err("an exclusive lock has two holders");
     assert_eq!((refusal.index, refusal.holder.as_str()), (1, "ben"), "a refusal names the lock and its holder");
-    store.on(locks[0].key).free().await;
-    store.on(locks[2].key).free().await;
+    store.on(1).free().await;
+    store.on(3).free().await;
     store.released(ben).await;
+    locks
 }

@@ -42,17 +42,15 @@ async fn tokens_of_a_lock_rise(store: Tested) {
 }
 
 async fn the_token_of_several_locks_is_above_those_of_each(store: Tested) {
-    let keys = ["conformance:fencing:1", "conformance:fencing:2"];
     let mut last = 0;
-    for key in keys {
+    for number in 1..=2 {
         // This lock is ahead of the other one.
         for _ in 0..3 {
-            let lock = fenced(&store.on(key), "ben");
+            let lock = fenced(&store.on(number), "ben");
             last = last.max(token(store.granted(lock).await, 0));
             store.released(lock).await;
         }
-        let first = fenced(&store, "anna");
-        let both = keys.map(|key| Lock { key, ..first });
+        let both = store.several::<2>(fenced(&store, "anna"));
         last = token(store.granted_in_the_end(&both).await, last);
         store.release_all(&both, &[true; 2]).await;
     }

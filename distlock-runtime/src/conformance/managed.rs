@@ -102,16 +102,14 @@ async fn a_dropped_guard_frees_its_lock(store: Tested) {
 
 async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
     let locks = manager(&store).await;
-    let modes = [(Mode::Exclusive, "conformance:kept"), (Mode::Read, "conformance:kept:read")];
-    let count = if store.has(LockMode::Read) { 2 } else { 1 };
-    let mut guards = Vec::new();
-    for (mode, key) in modes.into_iter().take(count) {
-        guards.push(acquired(locks.lock(key).mode(mode).ttl(SHORT)).await);
+    let mut guards = vec![acquired(locks.lock(store.key).ttl(SHORT)).await];
+    if store.has(LockMode::Read) {
+        guards.push(acquired(locks.lock(store.on("read").key).mode(Mode::Read).ttl(SHORT)).await);
     }
     // Only renewals keep the locks for so long.
     sleep(SHORT * 2).await;
-    for (guard, (_, key)) in guards.into_iter().zip(modes) {
-        is_busy(locks.lock(key)).await;
+    for guard in guards {
+        is_busy(locks.lock(guard.lease().key())).await;
         guard.lease().ensure_held().expect("the lease is renewed");
         freed(guard).await;
     }

@@ -47,13 +47,12 @@ async fn status_names_the_holder(store: Tested) {
 }
 
 async fn a_list_has_the_held_locks(store: Tested) {
-    let locks =
-        ["conformance:list:held", "conformance:list:free", "conformance:other"].map(|key| store.on(key).lock("anna"));
+    let locks = ["list:held", "list:free", "other"].map(|name| store.on(name).lock("anna"));
     for lock in locks {
         store.granted(lock).await;
     }
     store.released(locks[1]).await;
-    if let Some(listed) = implemented("list", store.list("conformance:list:", PATIENCE).try_concat().await) {
+    if let Some(listed) = implemented("list", store.list(store.on("list:").key, PATIENCE).try_concat().await) {
         let keys: Vec<_> = listed.iter().map(|status| status.key.as_str()).collect();
         assert_eq!(keys, [locks[0].key], "`list` must have each held lock with the prefix once, and no other");
     }

@@ -157,14 +157,13 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
 }
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
-    let keys = ["conformance:results:1", "conformance:results:2"];
-    let store = store.on(keys[0]);
+    let (store, other) = (store.on(1), store.on(2));
     let first = saved(&store, ONE).await;
     let ben = store.lock("ben");
     store.granted(ben).await;
-    let both = [Lock { idempotent: false, key: keys[1], ..first }, first];
+    let both = [Lock { idempotent: false, key: other.key, ..first }, first];
     let answer = store.ask(&both).await;
-    assert_eq!(answer, Acquired::Done(ONE.result.to_owned()), "`{}` has a result", keys[0]);
+    assert_eq!(answer, Acquired::Done(ONE.result.to_owned()), "`{}` has a result", store.key);
     // What was acquired on the way is released by the store, or by distlock.
     store.release(&both, &|_, _| ()).await;
     store.released(ben).await;

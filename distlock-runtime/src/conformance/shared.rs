@@ -56,11 +56,10 @@ async fn callers_share_a_lock_in_one_mode(store: Tested) {
 }
 
 async fn each_holder_has_its_own_lease(store: Tested) {
-    let keys = ["conformance:leases:1", "conformance:leases:2", "conformance:leases:3", "conformance:leases:4"];
     let cases = modes(&store, 2).into_iter().flat_map(|mode| [(mode, true), (mode, false)]);
     let mut leases = Vec::new();
-    for (key, (mode, short_comes_first)) in keys.into_iter().zip(cases) {
-        let store = store.on(key);
+    for (number, (mode, short_comes_first)) in cases.enumerate() {
+        let store = store.on(number);
         let (short, long) = (Lock { ttl: SHORT, ..store.shared(mode, "anna") }, store.shared(mode, "ben"));
         for lock in if short_comes_first { [short, long] } else { [long, short] } {
             store.granted(lock).await;
@@ -121,18 +120,15 @@ async fn each_of_many_holders_has_its_answer(store: Tested) {
 }
 
 async fn several_shared_locks_are_acquired_or_none(store: Tested) {
-    let keys = ["conformance:shared:1", "conformance:shared:2", "conformance:shared:3"];
     for mode in modes(&store, 2) {
-        let first = store.shared(mode, "anna");
-        let anna = keys.map(|key| Lock { key, ..first });
-        none_if_one_is_held(&store, &anna).await;
-        let cara = store.on(keys[2]).shared(mode, "cara");
+        let anna = none_if_one_is_held(&store, store.shared(mode, "anna")).await;
+        let cara = store.on(3).shared(mode, "cara");
         store.granted(cara).await;
         store.granted_in_the_end(&anna).await;
         store.release_all(&anna, &[true; 3]).await;
         store.released(cara).await;
-        for key in keys {
-            store.on(key).free().await;
+        for number in 1..=3 {
+            store.on(number).free().await;
         }
     }
 }
@@ -165,7 +161,7 @@ async fn a_caller_that_tries_again_gets_its_turn(store: Tested) {
 
 /// Returns `false` if the machine was too slow to tell.
 async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
-    let store = store.on(format!("conformance:turn:{}", fastrand::u64(..)).leak());
+    let store = store.on(fastrand::u64(..));
     let (anna, cara) = (store.shared(mode, "anna"), store.shared(mode, "cara"));
     let writer = Lock { next_try: Some(NEXT_TRY), ..store.lock("ben") };
     store.granted(anna).await;
@@ -184,8 +180,8 @@ async fn keeps_a_turn(store: &Tested, mode: LockMode) -> bool {
 }
 
 async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
-    for (mode, key) in modes(&store, 5).into_iter().zip(["conformance:gives-up:1", "conformance:gives-up:2"]) {
-        let store = store.on(key);
+    for (mode, number) in modes(&store, 5).into_iter().zip(1..) {
+        let store = store.on(number);
         let readers = ["anna", "ben", "cara"].map(|owner| store.shared(mode, owner));
         store.granted(readers[0]).await;
         store.refused(store.lock("dan")).await;
