@@ -59,18 +59,19 @@ async fn acquired(request: LockRequest) -> LockGuard {
     request.acquire().await.unwrap_or_else(|error| panic!("a lock manager must get a free lock, but: {error}"))
 }
 
-async fn is_busy(request: LockRequest) {
+/// Returns the holder and the attempts that the error names.
+async fn is_busy(request: LockRequest) -> (String, u32) {
     let text = format!("{request:?}");
-    let is_busy = request.acquire().await.is_err_and(|error| error.is_busy());
-    assert!(is_busy, "a lock manager must not get a lock that is held: {text}");
+    match request.acquire().await {
+        Err(LockError::Busy { holder, attempts, .. }) => (holder, attempts),
+        other => panic!("a held lock is busy for {text}, not {other:?}"),
+    }
 }
 
+/// Checks that the lease has lasted, whatever has happened to other holders, and releases the lock.
 async fn freed(guard: LockGuard) {
+    guard.lease().ensure_held().expect("a lock manager must keep its lock until the release");
     guard.release().await.unwrap_or_else(|error| panic!("a lock manager must release its lock, but: {error}"));
-}
-
-async fn endless() -> Result<(), LockError> {
-    pending().await
 }
 
 fn is_lost(result: Result<(), LockError>, expected: LostReason) {
@@ -83,12 +84,8 @@ fn is_lost(result: Result<(), LockError>, expected: LostReason) {
 async fn a_call_gets_a_free_lock_and_no_other(store: Tested) {
     let request = requests(&store).await;
     let guard = acquired(request()).await;
-    match request().retry(1).acquire().await {
-        Err(LockError::Busy { holder, attempts, .. }) => {
-            assert_eq!((holder.as_str(), attempts), (OWNER, 2), "the error names the holder and the attempts");
-        }
-        other => panic!("a held lock is busy, not {other:?}"),
-    }
+    let (holder, attempts) = is_busy(request().retry(1)).await;
+    assert_eq!((holder.as_str(), attempts), (OWNER, 2), "the error names the holder and the attempts");
     freed(guard).await;
     freed(acquired(request()).await).await;
 }
@@ -110,14 +107,13 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
     sleep(SHORT * 2).await;
     for guard in guards {
         is_busy(locks.lock(guard.lease().key())).await;
-        guard.lease().ensure_held().expect("the lease is renewed");
         freed(guard).await;
     }
 }
 
 async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
     let request = manager(&store).await.lock(store.key).ttl(SHORT).watchdog(false);
-    is_lost(request.run(endless()).await, LostReason::Expired);
+    is_lost(request.run(pending()).await, LostReason::Expired);
 }
 
 async fn a_deleted_lock_is_noticed(store: Tested) {
@@ -136,7 +132,7 @@ async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: Lock
 
 async fn max_hold_stops_the_function(store: Tested) {
     let request = manager(&store).await.lock(store.key).ttl(SHORT).max_hold(SHORT * 2);
-    is_lost(request.run(endless()).await, LostReason::HeldTooLong);
+    is_lost(request.run(pending()).await, LostReason::HeldTooLong);
 }
 
 async fn a_shutdown_frees_all_locks(store: Tested) {
@@ -145,7 +141,7 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
     let starts = started.clone();
     let call = tokio::spawn(locks.lock(key).run(async move {
         starts.notify_one();
-        endless().await
+        pending().await
     }));
     started.notified().await;
     locks.shutdown(Duration::ZERO).await;
@@ -159,17 +155,13 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     let request = requests(&store).await;
     let reader = || request().mode(Mode::Read);
     let (one, other) = (acquired(reader()).await, acquired(reader()).await);
-    match request().mode(Mode::Write).acquire().await {
-        Err(LockError::Busy { holder, .. }) => {
-            assert_eq!(holder, format!("{OWNER} and 1 other"), "the error names a holder and counts the others");
-        }
-        result => panic!("a lock with readers is busy for writers, not {result:?}"),
-    }
+    let (holder, _) = is_busy(request().mode(Mode::Write)).await;
+    assert_eq!(holder, format!("{OWNER} and 1 other"), "the error names a holder and counts the others");
     freed(one).await;
     is_busy(request()).await;
     // A dropped guard frees only its own share.
     drop(acquired(reader()).await);
-    other.lease().ensure_held().expect("the other reader goes on");
+    // The other reader goes on.
     freed(other).await;
     let writer = acquired(request().mode(Mode::Write).retry(100)).await;
     is_busy(reader()).await;
@@ -181,8 +173,8 @@ async fn a_lost_read_lock_stops_no_other_reader(store: Tested) {
     let reader = || request().mode(Mode::Read).ttl(SHORT);
     let (kept, deleted) = (acquired(reader()).await, acquired(reader()).await);
     delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
-    is_lost(reader().watchdog(false).run(endless()).await, LostReason::Expired);
-    kept.lease().ensure_held().expect("the other reader goes on");
+    is_lost(reader().watchdog(false).run(pending()).await, LostReason::Expired);
+    // The other reader goes on.
     freed(kept).await;
 }
 
@@ -226,7 +218,7 @@ async fn a_shutdown_frees_permits(store: Tested) {
     is_busy(permit(&locks)).await;
     closing.shutdown(Duration::ZERO).await;
     for guard in [acquired(permit(&locks)).await, acquired(permit(&locks)).await, kept] {
-        guard.lease().ensure_held().expect("a shutdown frees no locks of other lock managers");
+        // A shutdown frees no locks of other lock managers.
         freed(guard).await;
     }
     drop(guards);
