@@ -41,7 +41,6 @@ async fn a_lock_has_one_holder(store: Tested) {
 }
 
 async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
-    let key = store.key;
     for _ in 0..10 {
         let race = [(); 10].map(|()| {
             let (store, lock) = (store.clone(), store.lock("anna"));
@@ -50,7 +49,7 @@ async fn a_free_lock_goes_to_one_of_many_callers(store: Tested) {
         let (callers, held): (Vec<_>, Vec<_>) = join_all(race.map(joined)).await.into_iter().unzip();
         // A store on several servers may refuse all of them.
         let holders = held.iter().filter(|held| **held).count();
-        assert!(holders < 2, "`acquire` granted `{key}` to {holders} callers; compare and set in one step");
+        assert!(holders < 2, "`acquire` granted the lock to {holders} callers; compare and set in one step");
         store.release_all(&callers, &held).await;
         store.free().await;
     }
@@ -100,7 +99,6 @@ async fn only_the_holder_renews_a_lock(store: Tested) {
 }
 
 async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
-    let key = store.key;
     let (anna, ben) = (Lock { ttl: SHORT, ..store.lock("anna") }, store.lock("ben"));
     store.granted(anna).await;
     let mut begun = Instant::now();
@@ -110,7 +108,7 @@ async fn a_lock_ends_unless_it_is_renewed(store: Tested) {
         store.renewed(anna).await;
         if store.is_granted(ben).await {
             // Only a very slow machine takes a whole ttl for two requests.
-            assert!(begun.elapsed() >= SHORT, "`acquire` granted `{key}` {:?} after its renewal", begun.elapsed());
+            assert!(begun.elapsed() >= SHORT, "`acquire` granted the lock {:?} after its renewal", begun.elapsed());
             break;
         }
     }
@@ -138,7 +136,6 @@ async fn granted_after_the_ttl(store: &Tested, lock: Lock<'_>, begun: Instant) {
 }
 
 async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
-    let key = store.key;
     let anna = [store.lock("anna")];
     // This polls once.
     drop(store.acquire(&anna).now_or_never());
@@ -147,7 +144,7 @@ async fn a_dropped_acquire_sets_no_lock_after_its_release(store: Tested) {
     sleep(Duration::from_millis(500)).await;
     let ben = store.lock("ben");
     let is_free = store.is_granted(ben).await;
-    assert!(is_free, "a dropped `acquire` set `{key}` after `release`; wait for it there, or answer `settled: false`");
+    assert!(is_free, "a dropped `acquire` set the lock after `release`; wait for it there, or answer `settled: false`");
     store.released(ben).await;
 }
 

@@ -37,25 +37,26 @@ fn idempotent(store: &Tested, owner: &'static str) -> Lock<'static> {
 
 /// The saved result of the key, and nothing if the lock is granted instead.
 async fn result(store: &Tested) -> Option<String> {
-    let key = store.key;
     let last = idempotent(store, "last");
     let read = || async { store.result(last).await.expect("`result` returns what is saved") };
     let known = read().await;
     match store.ask(&[last]).await {
         Acquired::Done(result) => {
-            assert!(
-                known.is_none_or(|known| known == result),
-                "`result` and `acquire` must return the same for `{key}`"
-            );
+            assert!(known.is_none_or(|known| known == result), "`result` and `acquire` must return the same");
             Some(result)
         }
         Acquired::Granted(_) => {
             store.released(last).await;
-            assert_eq!(read().await, None, "`{key}` has no result");
+            assert_eq!(read().await, None, "a granted key has no result");
             None
         }
-        Acquired::Refused(refusal) => panic!("`{key}` must be free, but {} holds it", refusal.holder),
+        Acquired::Refused(refusal) => panic!("the key must be free, but {} holds it", refusal.holder),
     }
+}
+
+/// Checks the saved result of the key. `rule` says why it must be that one.
+async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
+    assert_eq!(result(store).await.as_deref(), expected.map(|save| save.result), "{rule}");
 }
 
 /// Lets anna acquire the lock, and release it with a result.
@@ -67,17 +68,15 @@ async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
 }
 
 async fn forgotten(store: &Tested) {
-    let key = store.key;
     let forget = || async { store.forget(store.lock("last")).await.expect("`forget` removes a result") };
-    assert!(forget().await, "`forget` must say that `{key}` had a result");
-    assert!(!forget().await, "`forget` must remove the result of `{key}`");
-    assert_eq!(result(store).await, None, "the result of `{key}` was forgotten");
+    assert!(forget().await, "`forget` must say that there was a result");
+    assert!(!forget().await, "`forget` must remove the result");
+    has_result(store, None, "the result was forgotten").await;
 }
 
 async fn a_release_saves_the_result(store: Tested) {
-    let key = store.key;
     saved(&store, ONE).await;
-    assert_eq!(result(&store).await.as_deref(), Some(ONE.result), "`release` must save the result of `{key}`");
+    has_result(&store, Some(ONE), "`release` must save the result").await;
     // A call that isn't idempotent gets the lock.
     let ben = store.lock("ben");
     store.granted(ben).await;
@@ -91,20 +90,19 @@ async fn a_result_is_found_whoever_holds_the_lock(store: Tested) {
     store.refused(idempotent(&store, "cara")).await;
     store.released(Lock { save: Some(ONE), ..anna }).await;
     store.granted(ben).await;
-    assert_eq!(result(&store).await.as_deref(), Some(ONE.result));
+    has_result(&store, Some(ONE), "a holder hides no result").await;
     store.renewed(ben).await;
     store.released(ben).await;
     forgotten(&store).await;
 }
 
 async fn only_the_holder_saves_a_result(store: Tested) {
-    let key = store.key;
     let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
     store.granted(ben).await;
     store.not_released(Lock { save: Some(ONE), ..anna }).await;
     store.not_renewed(Lock { save: Some(ONE), ..anna }).await;
     store.released(ben).await;
-    assert_eq!(result(&store).await, None, "anna doesn't hold `{key}`, so her result must not be saved");
+    has_result(&store, None, "anna doesn't hold the key, so her result must not be saved").await;
 }
 
 async fn a_repeated_release_knows_its_result(store: Tested) {
@@ -116,44 +114,41 @@ async fn a_repeated_release_knows_its_result(store: Tested) {
     }
     store.renewed(anna).await;
     store.not_released(Lock { save: Some(OTHER), ..anna }).await;
-    assert_eq!(result(&store).await.as_deref(), Some(ONE.result));
+    has_result(&store, Some(ONE), "the first result stays").await;
     forgotten(&store).await;
 }
 
 async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
-    let key = store.key;
     let anna = idempotent(&store, "anna");
     store.granted(anna).await;
     store.renewed(Lock { save: Some(ONE), ..anna }).await;
     store.refused(store.lock("ben")).await;
-    assert_eq!(result(&store).await.as_deref(), Some(ONE.result), "`renew` must save the result of `{key}`");
+    has_result(&store, Some(ONE), "`renew` must save the result").await;
     store.released(anna).await;
     forgotten(&store).await;
 }
 
 async fn a_late_result_is_saved_unless_somebody_came_first(store: Tested) {
-    let key = store.key;
     let (anna, ben) = (idempotent(&store, "anna"), idempotent(&store, "ben"));
     let late = |save, lock| Lock { save: Some(Save { late: true, ..save }), ..lock };
     store.granted(ben).await;
     store.not_renewed(late(ONE, anna)).await;
     store.released(ben).await;
-    assert_eq!(result(&store).await, None, "ben had `{key}`, so anna's result comes too late");
+    has_result(&store, None, "ben had the key, so anna's result comes too late").await;
     store.renewed(late(ONE, anna)).await;
     store.not_renewed(late(OTHER, ben)).await;
-    assert_eq!(result(&store).await.as_deref(), Some(ONE.result), "nobody had `{key}`, nor has it another result");
+    has_result(&store, Some(ONE), "nobody had the key, nor has it another result").await;
     forgotten(&store).await;
 }
 
 async fn a_result_is_kept_for_its_time(store: Tested) {
-    let key = store.key;
     saved(&store, Save { keep: Duration::from_secs(1), ..ONE }).await;
     let ended = async {
         while result(&store).await.is_some() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    assert!(timeout(PATIENCE, ended).await.is_ok(), "the result of `{key}` must end after a second");
+    assert!(timeout(PATIENCE, ended).await.is_ok(), "the result must end after a second");
 }
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
