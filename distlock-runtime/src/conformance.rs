@@ -87,6 +87,11 @@ async fn joined<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
+/// Waits for something that must happen. If it doesn't, this panics with `rule`.
+async fn in_time<T>(future: impl Future<Output = T>, rule: &str) -> T {
+    timeout(PATIENCE, future).await.expect(rule)
+}
+
 /// A rule that is being checked.
 struct Rule {
     name: &'static str,
@@ -148,9 +153,7 @@ impl Tested {
     }
 
     async fn ask(&self, locks: &[Lock<'_>]) -> Acquired {
-        let answer = timeout(PATIENCE, self.acquire(locks)).await;
-        let answer =
-            answer.unwrap_or_else(|_| panic!("`acquire` must answer at once, also if `{}` is held", locks[0].key));
+        let answer = in_time(self.acquire(locks), "`acquire` must answer at once, also if a lock is held").await;
         answer.unwrap_or_else(|error| panic!("`acquire` returned an error for `{}`: {error}", locks[error.index()].key))
     }
 
@@ -204,6 +207,11 @@ impl Tested {
             }
             sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    /// Checks that a newcomer is refused the lock on the key.
+    async fn held(&self) {
+        self.refused(self.lock("newcomer")).await;
     }
 
     /// Checks that nobody holds the lock on the key, by acquiring it alone.

@@ -75,7 +75,7 @@ async fn a_lock_with_our_token_is_ours(store: Tested) {
     store.granted(Lock { ttl: SHORT, ..anna }).await;
     store.granted(anna).await;
     sleep(SHORT * 4 / 3).await;
-    store.refused(store.lock("ben")).await;
+    store.held().await;
     store.released(anna).await;
     store.free().await;
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{LONG, PATIENCE, Rule, SHORT, Tested, rules};
+use super::{LONG, Rule, SHORT, Tested, in_time, rules};
 use crate::store::{Lock, LockMode};
 use crate::{LockError, LockGuard, LockManager, LockRequest, LostReason, Mode};
 
@@ -126,7 +126,7 @@ async fn a_deleted_lock_is_noticed(store: Tested) {
 async fn delete_and_await_the_loss(store: &Tested, guard: &LockGuard, mode: LockMode) {
     let token = guard.lease().token().to_string();
     store.released(Lock { mode, owner: OWNER, ..Lock::new(store.key, &token, SHORT) }).await;
-    let lost = timeout(PATIENCE, guard.lease().lost()).await.expect("a renewal notices that the lock is gone");
+    let lost = in_time(guard.lease().lost(), "a renewal notices that the lock is gone").await;
     assert_eq!(lost, LostReason::Gone, "the loss has its reason");
 }
 
@@ -190,8 +190,8 @@ async fn a_read_lock_becomes_no_write_lock(store: Tested) {
         assert!(matches!(writer, Err(LockError::UpgradeNotSupported { .. })), "an upgrade is refused: {writer:?}");
         request().mode(Mode::Read).run(step()).await
     };
-    let reader = timeout(PATIENCE, request().mode(Mode::Read).run(reads)).await;
-    reader.expect("an upgrade is refused at once").expect("a reader reads inside of a reader");
+    let reader = in_time(request().mode(Mode::Read).run(reads), "an upgrade is refused at once").await;
+    reader.expect("a reader reads inside of a reader");
     let writes = async { request().mode(Mode::Read).run(step()).await };
     request().mode(Mode::Write).run(writes).await.expect("a reader reads inside of a writer");
     assert_eq!(steps.load(Ordering::Relaxed), 2, "the readers ran, and the writer did not");

@@ -1,9 +1,8 @@
 //! The rules for the methods that a store may leave out. Each is checked only if the store implements it.
 
 use futures_util::TryStreamExt;
-use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, Tested, rules};
+use super::{PATIENCE, Rule, Tested, in_time, rules};
 use crate::store::{Cause, Lock, StoreError};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -65,7 +64,7 @@ async fn a_revoked_lock_stays_held(store: Tested) {
     store.granted(held).await;
     if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
         assert_eq!(holders.len(), 1, "`revoke` must return the holder");
-        store.refused(store.lock("ben")).await;
+        store.held().await;
         let answers = store.renew_answers(&[held]).await;
         let is_revoked = matches!(&answers[0][..], [.., Err(error)] if error.is_revoked());
         assert!(is_revoked, "`renew` must answer a revoked lock with `StoreError::revoked`");
@@ -80,7 +79,7 @@ async fn a_migration_and_a_diagnosis_keep_locks(store: Tested) {
     if store.migrate().await.is_ok() {
         store.migrate().await.unwrap_or_else(|error| panic!("`migrate` must work a second time, too: {error}"));
     }
-    timeout(PATIENCE, store.diagnose(PATIENCE / 10)).await.expect("`diagnose` must keep to its timeout");
-    store.refused(store.lock("ben")).await;
+    in_time(store.diagnose(PATIENCE / 10), "`diagnose` must keep to its timeout").await;
+    store.held().await;
     store.released(held).await;
 }

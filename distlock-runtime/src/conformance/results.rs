@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{PATIENCE, Rule, Tested, rules};
+use super::{Rule, Tested, in_time, rules};
 use crate::store::{Acquired, Lock, Save};
 
 const ONE: Save<'static> = Save { result: r#"{"result":"one"}"#, keep: Duration::from_secs(60), late: false };
@@ -122,7 +122,7 @@ async fn a_renewal_saves_the_result_and_keeps_the_lock(store: Tested) {
     let anna = idempotent(&store, "anna");
     store.granted(anna).await;
     store.renewed(Lock { save: Some(ONE), ..anna }).await;
-    store.refused(store.lock("ben")).await;
+    store.held().await;
     has_result(&store, Some(ONE), "`renew` must save the result").await;
     store.released(anna).await;
     forgotten(&store).await;
@@ -148,7 +148,7 @@ async fn a_result_is_kept_for_its_time(store: Tested) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    assert!(timeout(PATIENCE, ended).await.is_ok(), "the result must end after a second");
+    in_time(ended, "the result must end after a second").await;
 }
 
 async fn the_result_of_one_of_several_keys_is_found(store: Tested) {
@@ -179,7 +179,7 @@ async fn waiting_callers_get_the_result(store: Tested) {
     sleep(Duration::from_millis(100)).await;
     store.released(Lock { save: Some(ONE), ..anna }).await;
     for waiting in waiting {
-        let answer = timeout(PATIENCE, waiting).await.expect("`wait` must end when there is a result");
+        let answer = in_time(waiting, "`wait` must end when there is a result").await;
         assert!(matches!(answer, Ok(Ok(Acquired::Done(result))) if result == ONE.result));
     }
     forgotten(&store).await;

@@ -71,7 +71,7 @@ async fn each_holder_has_its_own_lease(store: Tested) {
         store.renewed(long).await;
         store.not_renewed(short).await;
         store.not_released(short).await;
-        store.refused(store.lock("cara")).await;
+        store.held().await;
         store.released(long).await;
         store.free().await;
     }
@@ -87,7 +87,7 @@ async fn each_holder_renews_and_releases_for_itself(store: Tested) {
         store.released(anna).await;
         store.not_released(anna).await;
         store.renewed(ben).await;
-        store.refused(store.lock("cara")).await;
+        store.held().await;
         store.released(ben).await;
         store.free().await;
     }
@@ -184,7 +184,7 @@ async fn a_caller_that_gives_up_holds_others_back_for_a_moment(store: Tested) {
         let store = store.on(number);
         let readers = ["anna", "ben", "cara"].map(|owner| store.shared(mode, owner));
         store.granted(readers[0]).await;
-        store.refused(store.lock("dan")).await;
+        store.held().await;
         store.granted(readers[1]).await;
         let begun = Instant::now();
         store.refused(Lock { next_try: Some(NEXT_TRY), ..store.lock("eva") }).await;

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{PATIENCE, Rule, SHORT, Tested, joined, rules};
+use super::{Rule, SHORT, Tested, in_time, joined, rules};
 use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
 /// How often a waiting caller is polled at least.
@@ -49,13 +49,12 @@ impl Waiting {
         let lock = Lock { waits: true, ..lock };
         let refused = Arc::new(Notify::new());
         let task = tokio::spawn(wait(store.clone(), lock, refused.clone()));
-        timeout(PATIENCE, refused.notified()).await.expect("a waiting caller hears that the lock is held");
+        in_time(refused.notified(), "a waiting caller hears that the lock is held").await;
         Waiting { store: store.clone(), lock, task }
     }
 
     async fn granted(&mut self) -> Grant {
-        let grant = timeout(PATIENCE, joined(&mut self.task)).await;
-        grant.unwrap_or_else(|_| panic!("`wait` must grant `{}` to {} by now", self.lock.key, self.lock.owner))
+        in_time(joined(&mut self.task), &format!("`wait` must grant the lock to {} by now", self.lock.owner)).await
     }
 
     fn still_waits(&self) -> bool {
@@ -112,7 +111,7 @@ async fn waiting_callers_get_the_lock_in_their_order(store: Tested) {
     store.released(anna).await;
     assert!(ben.granted().await.contended, "a caller hears that others wait");
     assert!(cara.still_waits(), "a lock has one holder");
-    store.refused(store.lock("dan")).await;
+    store.held().await;
     ben.release().await;
     cara.comes_last().await;
 }
