@@ -30,7 +30,7 @@ pub(crate) async fn list(locks: &LockManager, prefix: &str, output: Output) -> O
 /// Goes on through an outage of the store, and ends if it can't print.
 pub(crate) async fn watch(locks: &LockManager, prefix: &str, output: Output) -> Outcome {
     let clear = if io::stdout().is_terminal() { CLEAR } else { "" };
-    let heading = || format!("{clear}{}\n", timestamp(SystemTime::now()).unwrap_or_default());
+    let heading = || format!("{clear}{}\n", timestamp(Some(SystemTime::now())).unwrap_or_default());
     loop {
         match list_after(heading, locks, prefix, output).await {
             Ok(printed) => printed?,

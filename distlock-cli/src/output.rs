@@ -40,8 +40,9 @@ pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>)
     String::from_utf8_lossy(&aligned).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
-/// A time in UTC. `None` before 1970 and after 9999.
-pub(crate) fn timestamp(time: SystemTime) -> Option<String> {
+/// A time in UTC. `None` without a time, before 1970 and after 9999.
+pub(crate) fn timestamp(time: Option<SystemTime>) -> Option<String> {
+    let time = time?;
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs();
     (seconds < 253_402_300_800).then(|| humantime::format_rfc3339_seconds(time).to_string())
 }

@@ -10,7 +10,7 @@ pub(super) fn status(status: &LockStatus) -> Value {
         "key": status.key,
         "holders": status.holders.iter().map(holder).collect::<Value>(),
         "waiters": status.waiters.iter().map(waiter).collect::<Value>(),
-        "result": status.result.map(|result| json!({ "expires": result.expires.and_then(timestamp) })),
+        "result": status.result.map(|result| json!({ "expires": timestamp(result.expires) })),
     })
 }
 
@@ -18,10 +18,10 @@ pub(super) fn doubt(doubt: &Doubt) -> Value {
     json!({
         "key": doubt.key,
         "owner": doubt.owner,
-        "since": timestamp(doubt.since),
+        "since": timestamp(Some(doubt.since)),
         "token": doubt.token,
         "name": doubt.name,
-        "expires": doubt.expires.and_then(timestamp),
+        "expires": timestamp(doubt.expires),
     })
 }
 
@@ -29,13 +29,13 @@ pub(super) fn job(job: &JobStatus) -> Value {
     json!({
         "key": job.key,
         "schedule": job.schedule,
-        "next_due": job.next_due.and_then(timestamp),
+        "next_due": timestamp(job.next_due),
         "next_due_date": job.next_due_date,
         "overdue": job.is_overdue,
-        "last_due": job.last_due.and_then(timestamp),
-        "last_end": job.last_end.and_then(timestamp),
+        "last_due": timestamp(job.last_due),
+        "last_end": timestamp(job.last_end),
         "last_error": job.last_error,
-        "last_success": job.last_success.and_then(timestamp),
+        "last_success": timestamp(job.last_success),
     })
 }
 
@@ -46,7 +46,7 @@ pub(super) fn holder(holder: &Holder) -> Value {
         "token": holder.token,
         "mode": mode,
         "permits": permits,
-        "since": holder.since.and_then(timestamp),
+        "since": timestamp(holder.since),
         "remaining_ms": holder.remaining.and_then(|remaining| u64::try_from(remaining.as_millis()).ok()),
         "revoked": holder.is_revoked,
         "kept_by_transaction": holder.is_kept_by_transaction,

@@ -28,11 +28,11 @@ pub(super) fn list(locks: &[LockStatus], prefix: &str) -> String {
         ]
     };
     let rows = locks.iter().flat_map(|lock| lock.holders.iter().map(move |holder| row(lock, holder)));
-    table(
-        [["KEY", "HOLDER", "MODE", "HELD FOR", "LEASE", "WAITERS", "RESULT"].map(str::to_owned)]
-            .into_iter()
-            .chain(rows),
-    )
+    with_heading(["KEY", "HOLDER", "MODE", "HELD FOR", "LEASE", "WAITERS", "RESULT"], rows)
+}
+
+fn with_heading<const N: usize>(heading: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    table([heading.map(str::to_owned)].into_iter().chain(rows))
 }
 
 fn none(what: &str, prefix: &str) -> String {
@@ -45,14 +45,10 @@ pub(super) fn doubts(doubts: &[Doubt], prefix: &str) -> String {
         return none("keys are in doubt", prefix);
     }
     let row = |doubt: &Doubt| {
-        let [since, expires] = [Some(doubt.since), doubt.expires].map(|time| known(time.and_then(timestamp)));
+        let [since, expires] = [Some(doubt.since), doubt.expires].map(timestamp).map(known);
         [quoted(&doubt.key), known(doubt.name.clone()), doubt.owner.clone(), since, expires]
     };
-    table(
-        [["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"].map(str::to_owned)]
-            .into_iter()
-            .chain(doubts.iter().map(row)),
-    )
+    with_heading(["KEY", "NAME", "BEGUN BY", "BEGUN AT", "EXPIRES"], doubts.iter().map(row))
 }
 
 pub(super) fn doubt(doubt: &Doubt) -> String {
@@ -67,7 +63,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>) -> String {
     parts.extend(status.is_held().then(|| holders(&status.holders)));
     if !status.waiters.is_empty() {
         let rows = status.waiters.iter().map(|waiter| [waiter.owner.clone(), mode(waiter.mode)]);
-        parts.push(table([["WAITER", "MODE"].map(str::to_owned)].into_iter().chain(rows)));
+        parts.push(with_heading(["WAITER", "MODE"], rows));
     }
     parts.extend(record.map(|record| printable(record) + "\n"));
     parts.join("\n")
@@ -79,7 +75,7 @@ pub(super) fn jobs(jobs: &[JobStatus], prefix: &str) -> String {
     }
     let row =
         |job: &JobStatus| [quoted(&job.key), job.schedule.clone(), known(job.next_due_date.clone()), last_run(job)];
-    table([["JOB", "SCHEDULE", "NEXT DUE", "LAST RUN"].map(str::to_owned)].into_iter().chain(jobs.iter().map(row)))
+    with_heading(["JOB", "SCHEDULE", "NEXT DUE", "LAST RUN"], jobs.iter().map(row))
 }
 
 pub(super) fn job(job: &JobStatus) -> String {
@@ -102,7 +98,7 @@ fn last_run(job: &JobStatus) -> String {
 }
 
 fn or_never(time: Option<SystemTime>) -> String {
-    time.and_then(timestamp).unwrap_or_else(|| "never".to_owned())
+    timestamp(time).unwrap_or_else(|| "never".to_owned())
 }
 
 pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
@@ -124,15 +120,14 @@ fn quoted(key: &str) -> String {
 
 fn holders(holders: &[Holder]) -> String {
     let row = |holder: &Holder| {
-        let [since, token] = [holder.since.and_then(timestamp), holder.token.clone()].map(known);
+        let [since, token] = [timestamp(holder.since), holder.token.clone()].map(known);
         [holder.owner.clone(), mode(holder.mode), since, age(holder), lease(holder), token]
     };
-    let heading = ["HOLDER", "MODE", "SINCE", "HELD FOR", "LEASE", "TOKEN"].map(str::to_owned);
-    table([heading].into_iter().chain(holders.iter().map(row)))
+    with_heading(["HOLDER", "MODE", "SINCE", "HELD FOR", "LEASE", "TOKEN"], holders.iter().map(row))
 }
 
 fn result(result: Option<SavedResult>) -> String {
-    match result.map(|result| result.expires.and_then(timestamp)) {
+    match result.map(|result| timestamp(result.expires)) {
         None => "no saved result".to_owned(),
         Some(None) => "a saved result".to_owned(),
         Some(Some(expires)) => format!("a saved result until {expires}"),
