@@ -66,7 +66,7 @@ async fn each_text_of_up_to_1024_bytes_is_a_key_of_its_own(store: Tested) {
         let is_free = store.is_granted(*lock).await;
         assert!(is_free, "`acquire` takes `{key:.30}` ({length} bytes) for another key; compare all bytes");
     }
-    store.release_all(&locks, &[true; 10]).await;
+    store.release_all(&locks, &vec![true; locks.len()]).await;
 }
 
 /// An answer may be lost, so that the caller asks again.
