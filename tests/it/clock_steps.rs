@@ -8,6 +8,8 @@ use std::time::Duration;
 use distlock::record::{Backend, Change, Found, RecordStore, Search};
 use distlock::store::{Acquired, Lock, Store, StoreError};
 
+use harness::eventually::eventually;
+
 use crate::fixture::LONG;
 
 const SECOND: u64 = 1_000_000;
@@ -94,6 +96,11 @@ async fn revoke_corrects_a_record_of_an_earlier_version_and_keeps_its_result() {
             format!("record 1\ntoken 0\n{role} exclusive {} {} t o\n{result}", written + 2 * SECOND, written / 1_000);
         table.rows.lock().unwrap().insert("k".to_owned(), text);
         assert_eq!(refusal(&store).await, Some(10_802));
+        // A waiter writes the record with the time of the clock that is behind.
+        let mut waiter = store.wait(lock("waiter"), &|_| ()).unwrap();
+        let is_queued = async || table.rows.lock().unwrap()["k"].contains("written");
+        tokio::select! { _ = &mut waiter => panic!("granted"), _ = eventually("the waiter", is_queued) => {} }
+        drop(waiter);
         store.revoke(lock("")).await.unwrap();
         assert_eq!(refusal(&store).await, Some(2));
         assert!(table.rows.lock().unwrap()["k"].ends_with(&result));

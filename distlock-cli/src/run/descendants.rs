@@ -66,13 +66,15 @@ impl Descendants {
     ///
     /// A child stays in the list until it is reaped. So the list misses a fork, but a fork never makes it empty.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
-        let warn = |error: &io::Error| {
-            let text = format!(
-                "warning: the command's processes can't be listed: {error}; distlock waits for them, but may be unable to stop them"
-            );
-            self.warning.get_or_init(|| thread::Builder::new().spawn(move || note(&text)));
-        };
-        self.walk().inspect_err(warn).ok()
+        let consequence = "distlock waits for them, but may be unable to stop them";
+        self.walk()
+            .map_err(|error| self.warn(format!("the command's processes can't be listed: {error}; {consequence}")))
+            .ok()
+    }
+
+    /// Prints only the first warning.
+    pub(super) fn warn(&self, text: String) {
+        self.warning.get_or_init(|| thread::Builder::new().spawn(move || note(&format!("warning: {text}"))));
     }
 
     fn walk(&self) -> io::Result<Vec<Process>> {

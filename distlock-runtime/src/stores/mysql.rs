@@ -1,6 +1,7 @@
 //! Keeps locks in MySQL or MariaDB, as one row for each key.
 
 mod table;
+mod sql;
 mod diagnose;
 mod lane;
 mod pool;

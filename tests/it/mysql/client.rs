@@ -81,6 +81,19 @@ async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
 }
 
 #[tokio::test]
+async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
+    let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
+    first.run("SET GLOBAL read_only = 1").await;
+    let locks = connect(&first.url_at(&format!("{},{}", first.address(), second.address()))).await;
+    for is_read_only in [false, true] {
+        first.run(&format!("SET GLOBAL read_only = {is_read_only}")).await;
+        // This asks the hosts at once.
+        locks.diagnose().await;
+        eventually("the survey", async || locks.status("k").await.is_ok() == is_read_only).await;
+    }
+}
+
+#[tokio::test]
 async fn a_primary_that_refuses_the_login_is_not_passed_over() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
@@ -193,7 +206,7 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
         let stuck = join_all(["inserted", "deleted"].map(|key| locks.lock(key).acquire()));
         tokio::select! {
             biased;
-            guards = others => drop(guards.unwrap()),
+            guards = others => drop(try_join_all(guards.unwrap().into_iter().map(distlock::LockGuard::release)).await.unwrap()),
             () = async { stuck.await; std::future::pending::<()>().await } => {}
         }
     }

@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
+use std::time::Instant;
 
 use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_group};
 
@@ -25,8 +26,9 @@ pub(super) struct Program {
     status: Cell<Option<i32>>,
     /// Whether the command was asked to end.
     was_interrupted: Cell<bool>,
-    /// Set when an interrupted command has ended. Whatever it leaves may be unfinished work, as under `su -c`, so nothing counts as a daemon.
-    has_no_daemons: Cell<bool>,
+    /// When the other process groups got SIGTERM. What an interrupted command leaves may be unfinished work, as under `su -c`. So from then
+    /// on, nothing counts as a daemon.
+    all_asked: Cell<Option<Instant>>,
     /// The witness is a child, too. So it has to end before the kernel can tell whether others are left.
     witness: Cell<Option<Shell>>,
 }
@@ -59,16 +61,8 @@ impl Program {
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
         // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID namespace.
         let first_group = if *has_own_group { id.as_raw_pid() } else { unsafe { libc::getpgrp() } };
-        let (status, was_interrupted, has_no_daemons) = Default::default();
-        Ok(Program {
-            descendants,
-            id,
-            first_group,
-            status,
-            was_interrupted,
-            has_no_daemons,
-            witness: Cell::new(witness),
-        })
+        let (status, was_interrupted, all_asked) = Default::default();
+        Ok(Program { descendants, id, first_group, status, was_interrupted, all_asked, witness: Cell::new(witness) })
     }
 
     /// Returns the status of `wait` once the command and its background processes have ended.
@@ -77,37 +71,42 @@ impl Program {
         let status = self.status.get()?;
         // A signal may have reached the command alone, or before it reaches this process.
         let is_by_signal = |signal: &Signal| code_of(ExitStatus::from_raw(status)) == exit_code(signal.as_raw());
-        if !self.has_no_daemons.get() && (self.was_interrupted.get() || ENDING.iter().any(is_by_signal)) {
+        if self.all_asked.get().is_none() && (self.was_interrupted.get() || ENDING.iter().any(is_by_signal)) {
             for process in self.descendants.list().iter().flatten().filter(|process| !self.is_member(process)) {
                 let _ = kill_process(process.id, Signal::TERM);
             }
-            self.has_no_daemons.set(true);
+            self.all_asked.set(Some(Instant::now()));
         }
         (!self.has_background_processes()).then_some(status)
     }
 
     /// Notes a signal for the command as soon as it arrives.
     pub(super) fn note(&self, signal: Signal) {
-        if ENDING.contains(&signal) {
+        // SIGHUP may only ask for a reload.
+        if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
         }
     }
 
     fn has_background_processes(&self) -> bool {
         let all = self.descendants.list();
+        let awaits_all = self.all_asked.get().is_some();
+        let is_own = |process: &Process| process.parent == getpid().as_raw_pid() && self.is_member(process);
+        if all.iter().flatten().any(|process| awaits_all || is_own(process)) {
+            return true;
+        }
         // After SIGKILL, the supervisor kills what is left.
-        let was_killed = self.status.get() == Some(libc::SIGKILL);
-        let is_work = |process: &Process| {
-            let is_child = process.parent == getpid().as_raw_pid();
-            self.has_no_daemons.get() || is_child && self.is_member(process) || !was_killed && process.shares_output()
-        };
-        if all.iter().flatten().any(is_work) {
+        if self.status.get() != Some(libc::SIGKILL)
+            && let Some(Process { id, .. }) = all.iter().flatten().find(|process| process.shares_output())
+        {
+            self.descendants
+                .warn(format!("process {id} keeps the lock; if it is a daemon, redirect its output and errors"));
             return true;
         }
         // The list may have gaps. Without one, daemons are awaited, too.
         drop(self.witness.take());
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
-        if all.is_none() || self.has_no_daemons.get() {
+        if all.is_none() || awaits_all {
             return has_child(WaitId::All);
         }
         groups.any(|group| has_child(WaitId::Pgid(Some(group))))
@@ -121,14 +120,16 @@ impl Program {
             self.signal_command(signal);
         }
         let has_it = |process: &Process| has_reached_first_group && process.group == self.first_group;
-        for process in all.iter().filter(|process| self.is_member(process) && !has_it(process)) {
+        // A signal that has ended the command a moment ago has reached the other groups as SIGTERM.
+        let is_for_all = self.all_asked.get().is_some_and(|time| time.elapsed().as_secs() > 0);
+        for process in all.iter().filter(|process| (is_for_all || self.is_member(process)) && !has_it(process)) {
             let _ = kill_process(process.id, signal);
         }
     }
 
     /// Asks all descendants to end, also those that are paused.
     pub(super) fn stop(&self) {
-        self.has_no_daemons.set(true);
+        self.all_asked.set(Some(Instant::now()));
         for signal in [Signal::TERM, Signal::CONT] {
             if self.descendants.list().is_some() {
                 self.descendants.signal(signal);
@@ -159,7 +160,7 @@ impl Program {
 
     /// A command such as `timeout` makes a group of its own. A process in any other group may be a daemon.
     fn is_member(&self, process: &Process) -> bool {
-        self.has_no_daemons.get() || [self.first_group, self.id.as_raw_pid()].contains(&process.group)
+        [self.first_group, self.id.as_raw_pid()].contains(&process.group)
     }
 }
 

@@ -112,6 +112,7 @@ impl<S: Service> CoordinatedStore<S> {
             node.entry.reserves()
                 && node.entry.mode.is_like(lock.mode)
                 && rules::admitted(modes.chain([lock.mode])) > *position
+                // The registry has only the nodes of this store.
                 && self.registry.get(&Lock { token: &node.entry.token, ..*lock }).is_some()
                 && !self.service.is_orphaned(node)
         })

@@ -62,12 +62,12 @@ impl Observations {
         remaining
     }
 
-    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After each reservation comes a cooldown of the
-    /// same length, in which the callers that were kept out get in.
+    /// Notes the reservation among a key's nodes, and returns whether a new one may be made. After the last sight of one comes a cooldown
+    /// of its length, in which the callers that were kept out get in.
     pub(super) fn may_reserve(&self, key: &str, nodes: &[Node]) -> bool {
         let mut cooldowns = self.cooldowns.lock();
         if let Some(node) = nodes.iter().find(|node| node.entry.reserves()) {
-            cooldowns.entry(key.to_owned()).or_insert(Time::after(node.entry.ttl.saturating_mul(2)));
+            cooldowns.insert(key.to_owned(), Time::after(node.entry.ttl));
         }
         !cooldowns.contains_key(key)
     }

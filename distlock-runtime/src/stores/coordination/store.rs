@@ -116,6 +116,15 @@ impl<S: Service> Store for CoordinatedStore<S> {
         Box::pin(self.service.connect())
     }
 
+    /// A reservation outlasts its call. It must not outlast its process, too.
+    fn disconnect(&self) -> Boxed<'_, ()> {
+        let reserves = |record: &Record| record.node.as_ref().is_some_and(|node| node.entry.reserves());
+        let remove = async |(key, token, timeout): (String, String, _)| {
+            self.release_one(&Lock { timeout, ..Lock::new(&key, &token, Duration::ZERO) }).await
+        };
+        Box::pin(try_join_all(self.registry.select(reserves).into_iter().map(remove)).map(drop))
+    }
+
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard::new(0, S::MAX_IN_FLIGHT))
     }

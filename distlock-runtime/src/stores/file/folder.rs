@@ -7,7 +7,6 @@
 //! A file with a result or a fencing token is synced before it is put in place. Any other file isn't, because a power failure ends its
 //! holders, too. It is created with the sticky bit, and if it turns out to be damaged, it counts as an empty record.
 
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -56,7 +55,8 @@ impl Folder {
         let root = self.tree.root()?;
         let Ok((probe, file)) = self.temporary(&root, "", true) else { return Ok(()) };
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        probe.link(&Temporary { folder: &root, name: temporary_name() }.name).map(drop)
+        let second_name = Temporary { folder: &root, name: temporary_name() };
+        probe.link(&second_name.name).map(drop)
     }
 
     pub(super) async fn ping(self: &Arc<Self>) -> io::Result<()> {
@@ -228,8 +228,9 @@ impl Folder {
 
 /// The number of a key's subfolder, and the name of its file.
 fn hash(key: &str) -> (u8, String) {
-    let (hash, mut name) = (Sha256::digest(key), String::new());
-    hash.iter().for_each(|byte| _ = write!(name, "{byte:02x}"));
+    let hash = Sha256::digest(key);
+    let digits = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let name = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
     (hash.first().copied().unwrap_or_default(), name)
 }
 

@@ -14,6 +14,7 @@ use tokio::task::unconstrained;
 
 use super::errors::{explain, explain_login};
 use super::relay;
+use super::sql::IS_READ_ONLY;
 use super::url::Address;
 use crate::gauge::{Counted, Gauge};
 use crate::store::StoreError;
@@ -22,9 +23,6 @@ use crate::stores::net::tls::{Tls, Trust, provider};
 use crate::stores::net::url::Host;
 use crate::stores::record::backend::Reply;
 use crate::sync::Mutex;
-
-/// Whether the server is a replica. Without this check, a user with all rights could write there.
-pub(super) const IS_READ_ONLY: &str = "@@read_only NOT IN ('0', 'OFF') OR @@innodb_read_only";
 
 /// `READ COMMITTED` takes no gap locks. With `wait_timeout`, a client that vanishes leaves nothing locked for long.
 ///

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::connection::Outcome;
 use super::errors::explain;
 use super::pool::Pool;
+use super::sql::{Compose, Request};
 use crate::clock::Time;
 use crate::store::StoreError;
 use crate::stores::record::backend::Reply;
@@ -22,19 +23,15 @@ const STALL: Duration = Duration::from_millis(100);
 /// The most batches of one lane that are under way.
 const MOST_STALLED: u32 = 4;
 
-pub(super) struct Request {
-    /// As a literal. A batch is sorted by it, so two batches can't deadlock.
-    pub(super) name: String,
-    pub(super) statement: String,
+struct Queued {
+    request: Request,
     reply: oneshot::Sender<Reply<Answer>>,
 }
 
+#[derive(Clone)]
 pub(super) struct Answer {
     /// Of all statements in the batch.
     pub(super) outcomes: Arc<[Outcome]>,
-    /// How many requests of the batch came after this one.
-    pub(super) before_last: usize,
-    pub(super) is_alone: bool,
     pub(super) sent: Time,
 }
 
@@ -42,13 +39,12 @@ pub(super) struct Kind {
     pub(super) most_requests: usize,
     /// Whether a batch may be sent twice.
     pub(super) is_repeatable: bool,
-    /// Makes the SQL of a batch, with the prefix as a literal. The flag tells whether the lane has further requests, in this batch or another.
-    pub(super) compose: fn(&str, &[Request], bool) -> String,
+    pub(super) compose: Compose,
 }
 
 pub(super) struct Lane {
     shared: Arc<Shared>,
-    queue: OnceLock<mpsc::UnboundedSender<Request>>,
+    queue: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
 struct Shared {
@@ -73,34 +69,32 @@ impl Lane {
     }
 
     /// A request that is dropped in the queue is never sent.
-    pub(super) async fn ask(&self, name: String, statement: String) -> Reply<Answer> {
+    pub(super) async fn ask(&self, request: Request) -> Reply<Answer> {
         let queue = self.queue.get_or_init(|| {
             let (sender, requests) = mpsc::unbounded_channel();
             tokio::spawn(self.shared.clone().serve(requests));
             sender
         });
         let (reply, answer) = oneshot::channel();
-        let _ = queue.send(Request { name, statement, reply });
+        let _ = queue.send(Queued { request, reply });
         answer.await.unwrap_or_else(|_| Err(StoreError::unanswered("the store's thread has ended")))
     }
 }
 
 impl Shared {
-    async fn serve(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Request>) {
+    async fn serve(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
         let slots = Arc::new(Semaphore::new(MOST_STALLED as usize));
         while let Ok(slot) = slots.clone().acquire_owned().await {
             let (shared, mut batch) = (self.clone(), Vec::new());
             if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
                 return;
             }
-            batch.sort_by(|one, other| one.name.cmp(&other.name));
+            batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
             let is_crowded = batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
             let task = tokio::spawn(async move {
-                let outcomes = shared.send(&mut batch, is_crowded).await;
-                let is_alone = batch.len() == 1;
-                for (before_last, request) in batch.into_iter().rev().enumerate() {
-                    let answer = |(outcomes, sent)| Answer { outcomes, before_last, is_alone, sent };
-                    let _ = request.reply.send(outcomes.clone().map(answer));
+                let answer = shared.send(&mut batch, is_crowded).await;
+                for Queued { reply, .. } in batch {
+                    let _ = reply.send(answer.clone());
                 }
                 drop(slot);
             });
@@ -110,8 +104,8 @@ impl Shared {
         }
     }
 
-    async fn send(&self, batch: &mut Vec<Request>, is_crowded: bool) -> Reply<(Arc<[Outcome]>, Time)> {
-        let is_wanted = |batch: &mut Vec<Request>| {
+    async fn send(&self, batch: &mut Vec<Queued>, is_crowded: bool) -> Reply<Answer> {
+        let is_wanted = |batch: &mut Vec<Queued>| {
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() { Err(StoreError::transient("the callers are gone")) } else { Ok(()) }
         };
@@ -123,7 +117,8 @@ impl Shared {
                 self.pool.give_back(connection);
                 return Err(gone);
             }
-            let (sql, sent) = ((self.kind.compose)(&self.prefix, batch, is_crowded), Time::now());
+            let requests: Vec<_> = batch.iter().map(|queued| &queued.request).collect();
+            let (sql, sent) = ((self.kind.compose)(&self.prefix, &requests, is_crowded), Time::now());
             let all_gone = async {
                 for request in &mut *batch {
                     request.reply.closed().await;
@@ -132,7 +127,7 @@ impl Shared {
             let given_up = join(all_gone, sleep(self.pool.address().target.connect_timeout));
             let server = connection.server.clone();
             let answer = match select(pin!(connection.query(sql)), pin!(given_up)).await {
-                Either::Left((Ok(outcomes), _)) => Ok((outcomes, sent)),
+                Either::Left((Ok(outcomes), _)) => Ok(Answer { outcomes, sent }),
                 Either::Left((Err(error), _)) => Err(explain(error, &server)),
                 Either::Right(_) => Err(StoreError::unanswered(format!("{server} did not answer"))),
             };

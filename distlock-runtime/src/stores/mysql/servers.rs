@@ -2,7 +2,8 @@
 //!
 //! A replica takes writes unless somebody has set `read_only`, and two servers that take writes can both grant a lock. So the hosts are
 //! never raced: the chosen one comes first, and the next one is tried only if it is down, silent or read-only. A survey of the other hosts
-//! finds the rivals, which take writes while the chosen server does. A rival is never chosen.
+//! finds the rivals, which take writes while the chosen server does. A rival is never chosen. If it comes earlier in the URL, new
+//! processes choose it, so this one stops until a survey finds it gone or read-only.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,23 +29,33 @@ pub(super) struct Servers {
     chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
     /// What to say about each rival, by its identity.
     pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
+    /// What to say about a rival that comes before the chosen server in the URL.
+    conflict: Mutex<Option<String>>,
     /// When the last survey has ended. It is locked during a survey.
     surveyed: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Servers {
     pub(super) fn new(address: Address) -> Servers {
-        let (chosen, rivals, surveyed) = Default::default();
-        Servers { dialer: Dialer::new(address), chosen, rivals, surveyed }
+        let (chosen, rivals, conflict, surveyed) = Default::default();
+        Servers { dialer: Dialer::new(address), chosen, rivals, conflict, surveyed }
     }
 
     pub(super) fn is_chosen(&self, connection: &Connection) -> bool {
         self.chosen.lock().as_ref().is_some_and(|(_, identity)| *identity == connection.identity)
+            && self.conflict.lock().is_none()
     }
 
     pub(super) async fn connect(&self) -> Reply<Connection> {
+        if let Some(rival) = self.conflict.lock().as_ref() {
+            return Err(StoreError::transient(format!("{rival}, and other processes may use it; {FIX}")));
+        }
         let (first, before) = self.chosen.lock().clone().unzip();
         let (mut endpoints, mut errors) = self.endpoints().await;
+        if !errors.is_empty() {
+            // A failed lookup is no reason to leave a server.
+            endpoints.extend(first.clone());
+        }
         endpoints.sort_by_key(|endpoint| Some(endpoint) != first.as_ref());
         for endpoint in endpoints {
             match self.dialer.connect(&endpoint).await.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
@@ -56,7 +67,7 @@ impl Servers {
         Err(StoreError::of_all(errors))
     }
 
-    /// `before` is the server that was the chosen one when this attempt began.
+    /// `before` is the server that was the chosen one when this attempt began. If another attempt has replaced it since, that choice stands.
     fn choose(&self, endpoint: Endpoint, connection: Connection, before: Option<&Vec<u8>>) -> Reply<Connection> {
         let Connection { server, identity, is_read_only, .. } = &connection;
         if *is_read_only {
@@ -81,22 +92,30 @@ impl Servers {
         let mut surveyed = self.surveyed.lock().await;
         let chosen = self.chosen.lock().clone().filter(|_| surveyed.is_none_or(|time| time.elapsed() >= period));
         let Some((chosen, identity)) = chosen else { return };
-        let (others, _) = self.endpoints().await;
-        let ask = async |endpoint| {
-            let other = self.dialer.connect(endpoint).await.ok().filter(|other| other.identity != identity)?;
-            if other.is_read_only {
-                return self.rivals.lock().remove(&other.identity);
-            }
-            // The chosen server is asked last. If it takes no writes any more, this is a failover.
-            self.dialer.connect(&chosen).await.ok().filter(|ours| !ours.is_read_only && ours.identity == identity)?;
-            let text = format!("{} took writes while the primary did, so distlock won't fail over to it", other.server);
-            if !self.rivals.lock().contains_key(&other.identity) {
-                warn!(target: "distlock", advice = FIX, "{text}");
-            }
-            self.rivals.lock().insert(other.identity.clone(), text)
-        };
-        join_all(others.iter().filter(|endpoint| **endpoint != chosen).map(ask)).await;
+        let (endpoints, _) = self.endpoints().await;
+        let rivals = join_all(endpoints.iter().map(|endpoint| self.rival_at(endpoint, &chosen, &identity))).await;
+        let earlier = endpoints.iter().position(|endpoint| *endpoint == chosen).unwrap_or_default();
+        *self.conflict.lock() = rivals.into_iter().take(earlier).flatten().next();
         *surveyed = Some(Instant::now());
+    }
+
+    /// Notes whether the server at `endpoint` is a rival. If so, this returns what to say about it.
+    async fn rival_at(&self, endpoint: &Endpoint, chosen: &Endpoint, identity: &[u8]) -> Option<String> {
+        if endpoint == chosen {
+            return None;
+        }
+        let other = self.dialer.connect(endpoint).await.ok().filter(|other| other.identity != identity)?;
+        if other.is_read_only {
+            self.rivals.lock().remove(&other.identity);
+            return None;
+        }
+        // The chosen server is asked last. If it takes no writes any more, this is a failover.
+        self.dialer.connect(chosen).await.ok().filter(|ours| !ours.is_read_only && ours.identity == identity)?;
+        let text = format!("{} took writes while the primary did, so distlock won't fail over to it", other.server);
+        if self.rivals.lock().insert(other.identity.clone(), text.clone()).is_none() {
+            warn!(target: "distlock", advice = FIX, "{text}");
+        }
+        Some(text)
     }
 
     /// Returns the endpoints in the order of the URL, and an error for each host that has none.

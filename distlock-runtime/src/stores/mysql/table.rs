@@ -1,6 +1,6 @@
-//! The statements. Keys and records are hexadecimal literals, so no character set and no `sql_mode` can change them.
+//! The table as a [`Backend`]. Each kind of request has a lane of its own.
 
-use std::fmt::{self, Write};
+use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,24 +9,16 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::cache::Cache;
-use super::connection::IS_READ_ONLY;
 use super::diagnose;
 use super::errors::read_only;
-use super::lane::{Answer, Kind, Lane, Request};
+use super::lane::{Answer, Kind, Lane};
 use super::pool::Pool;
+use super::sql::{self, Compose, NOW, Request, SHORT, literal, select, verbatim};
 use crate::store::{Cause, Finding, StoreError};
 use crate::stores::record::backend::{Backend, Change, Found, Page, Reply, Search, damaged};
 use crate::sync::Mutex;
 
-const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
-
-/// Longer records travel alone, so that they delay no renewal.
-const SHORT: usize = 16 << 10;
-
 const PAGE: usize = 1_000;
-
-/// A write that rests on a guess fails if the server's clock is more than this many microseconds ahead of it.
-const MAX_GUESS_LAG: u64 = 100_000;
 
 /// Changes nothing, and needs all rights that a lock needs. `INSERT` comes first, since a user without it can't acquire a lock.
 const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
@@ -58,14 +50,15 @@ impl Table {
         let lane = |most_requests, is_repeatable, compose| {
             Lane::new(&pool, &prefix, Kind { most_requests, is_repeatable, compose })
         };
-        let (reads, inserts, changes) = (lane(256, true, read), lane(32, false, insert), lane(32, false, change));
-        let (long, other) = (lane(1, false, statements), lane(1, true, statements));
+        let (reads, inserts, changes) =
+            (lane(256, true, sql::read), lane(32, false, sql::insert), lane(32, false, sql::change));
+        let (long, other) = (lane(1, false, verbatim), lane(1, true, verbatim));
         Table { pool, cache: Mutex::default(), has_rights: false.into(), prefix, reads, inserts, changes, long, other }
     }
 
     /// Returns the rows of the first statement. It also reads the clock.
     async fn query(&self, sql: String) -> Reply<Vec<Vec<Vec<u8>>>> {
-        let Answer { outcomes, sent, .. } = self.other.ask(String::new(), format!("SELECT {NOW}; {sql}")).await?;
+        let Answer { outcomes, sent } = self.other.ask(whole(format!("SELECT {NOW}; {sql}"))).await?;
         let now = outcomes.first().and_then(|clock| parse(clock.rows.first()?.first()?));
         self.cache.lock().clock = now.map(|now| (now, sent));
         Ok(outcomes.get(1).map(|first| first.rows.clone()).unwrap_or_default())
@@ -87,7 +80,7 @@ impl Table {
     }
 
     /// Reads the answer to [`select`]. Returns `None` if the record is too long for it.
-    fn found(&self, key: &str, Answer { outcomes, sent, .. }: &Answer) -> Reply<Option<Found<u64>>> {
+    fn found(&self, key: &str, Answer { outcomes, sent }: &Answer) -> Reply<Option<Found<u64>>> {
         let unreadable = || damaged(&self.locate(key));
         let rows = outcomes.first().map_or(&[][..], |first| &first.rows);
         let Some([now, is_read_only, ..]) = rows.first().map(Vec::as_slice) else { return Err(unreadable()) };
@@ -121,61 +114,48 @@ impl Backend for Table {
     }
 
     async fn get(&self, key: &str) -> Reply<Found<u64>> {
-        if let Some(found) = self.found(key, &self.reads.ask(literal(key), String::new()).await?)? {
+        if let Some(found) =
+            self.found(key, &self.reads.ask(Request { name: literal(key), ..Request::default() }).await?)?
+        {
             return Ok(found);
         }
-        let whole = self.long.ask(String::new(), select(&self.prefix, &literal(key), u32::MAX)).await;
-        self.found(key, &whole.map_err(StoreError::nothing_done)?)?.ok_or_else(|| damaged(&self.locate(key)))
+        let answer = self.long.ask(whole(select(&self.prefix, &literal(key), u32::MAX))).await;
+        self.found(key, &answer.map_err(StoreError::nothing_done)?)?.ok_or_else(|| damaged(&self.locate(key)))
     }
 
     async fn put_if(&self, key: &str, old: Option<u64>, change: Change) -> Reply<bool> {
         self.check_rights().await?;
         let Change { record, held_until, expires, guessed_now, .. } = change;
-        let (prefix, name) = (&self.prefix, literal(key));
-        let is_long = record.as_ref().is_some_and(|record| record.len() > SHORT);
         // The seed of `fastrand` may be the same in two processes.
         let (high, low) = crate::task::uuid().as_u64_pair();
-        let stamp = (high ^ low).max(1);
-        // After a guess, no read has checked the server.
-        let guard = guessed_now.map_or("1".to_owned(), |now| {
-            format!("NOT ({IS_READ_ONLY}) AND {NOW} BETWEEN {now} AND {}", now.saturating_add(MAX_GUESS_LAG))
-        });
-        // With a stamp that `claim` has not found, the name is NULL, so no row is waited for.
-        let row = |old| {
-            format!(
-                "prefix = {prefix} AND name = IF(FIND_IN_SET('{old}', @stamps), {name}, NULL) AND stamp = {old} AND {guard}"
-            )
-        };
-        let statement = match (old, record.as_ref().map(literal)) {
+        let new = (high ^ low).max(1);
+        let sql = match (old, record.as_ref().map(literal)) {
             (None, None) => return Ok(true),
-            // A plain duplicate would take a shared lock, and two of those deadlock. With the flag `CLIENT_FOUND_ROWS` of a proxy, a
-            // duplicate counts as an affected row, so it also reports an insert id.
-            (None, Some(record)) => format!(
-                "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record) \
-                 SELECT {prefix}, {name}, {stamp}, {held_until}, {expires}, {record} FROM DUAL WHERE {guard} \
-                 ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)"
-            ),
-            (Some(old), Some(record)) => format!(
-                "UPDATE distlock_records SET stamp = {stamp}, held_until = {held_until}, expires = {expires}, record = {record} WHERE {}",
-                row(old)
-            ),
-            (Some(old), None) => format!("DELETE FROM distlock_records WHERE {}", row(old)),
+            (None, Some(record)) => format!("{new} s, {held_until} h, {expires} e, {record} r"),
+            (Some(_), Some(record)) => {
+                format!("stamp = {new}, held_until = {held_until}, expires = {expires}, record = {record}")
+            }
+            (Some(_), None) => String::new(),
         };
-        let answer = match old {
-            _ if is_long => self.long.ask(String::new(), claim(prefix, &name) + &statement).await,
-            None => self.inserts.ask(name, statement).await,
-            Some(_) => self.changes.ask(name, statement).await,
+        let stamp = old.unwrap_or(new);
+        let request = Request { name: literal(key), sql, stamp, guessed_now };
+        let (lane, compose): (_, Compose) =
+            if old.is_some() { (&self.changes, sql::change) } else { (&self.inserts, sql::insert) };
+        let answer = if record.as_ref().is_some_and(|record| record.len() > SHORT) {
+            self.long.ask(whole(compose(&self.prefix, &[&request], false))).await
+        } else {
+            lane.ask(request).await
         };
-        let Answer { outcomes, before_last, is_alone, .. } = match answer {
+        let outcomes = match answer {
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
-            answer => answer?,
+            answer => answer?.outcomes,
         };
-        // After several statements comes the commit.
-        let own = outcomes.iter().rev().nth(before_last + usize::from(!is_alone));
-        let own = own.ok_or_else(|| StoreError::unanswered(format!("{self:?} has answered only a part of a batch")))?;
-        let is_written = own.affected == 1 && !own.has_insert_id;
+        let is_written = match outcomes.iter().find_map(|outcome| outcome.rows.first()?.first()) {
+            Some(stamps) => stamps.split(|byte| *byte == b',').any(|found| parse(found) == Some(stamp)),
+            None => outcomes.last().is_some_and(|own| own.affected == 1 && !own.has_insert_id),
+        };
         if is_written {
-            self.cache.lock().note(key, record.map(|record| (record, stamp)).as_ref());
+            self.cache.lock().note(key, record.map(|record| (record, new)).as_ref());
         }
         Ok(is_written)
     }
@@ -231,67 +211,8 @@ impl fmt::Debug for Table {
     }
 }
 
-fn select(prefix: &str, names: &str, longest: impl fmt::Display) -> String {
-    format!(
-        "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {longest}, IF(LENGTH(record) > {longest}, '', record) \
-         FROM (SELECT 1) one LEFT JOIN distlock_records ON prefix = {prefix} AND name IN ({names})"
-    )
-}
-
-/// Locks the rows that nobody else has locked, and notes their stamps.
-fn claim(prefix: &str, names: &str) -> String {
-    format!(
-        "SELECT GROUP_CONCAT(stamp) INTO @stamps FROM distlock_records FORCE INDEX (PRIMARY) WHERE prefix = {prefix} AND name IN ({names}) \
-         FOR UPDATE SKIP LOCKED;"
-    )
-}
-
-/// It is one request, so a client that is paused or cut off holds no row. A lone statement commits by itself, which spares two answers.
-fn transaction(claim: &str, statements: &str, count: usize) -> String {
-    if count == 1 {
-        format!("{claim} {statements}")
-    } else {
-        format!("START TRANSACTION; {claim} {statements}; COMMIT")
-    }
-}
-
-fn read(prefix: &str, batch: &[Request], _: bool) -> String {
-    select(prefix, &names(batch), SHORT)
-}
-
-/// An insert waits if another session has locked the row. That must not hold up other keys, so in a crowd, each name that has a row is left
-/// out. The first look finds a row that is being deleted, and the second one a row that is being inserted.
-fn insert(prefix: &str, batch: &[Request], is_crowded: bool) -> String {
-    if !is_crowded {
-        return statements(prefix, batch, false);
-    }
-    let rows = format!("INTO @taken FROM distlock_records WHERE prefix = {prefix} AND name IN ({});", names(batch));
-    let looks = format!(
-        "SELECT GROUP_CONCAT(CRC32(name)) {rows} SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; \
-         SELECT CONCAT_WS(',', @taken, GROUP_CONCAT(CRC32(name))) {rows}"
-    );
-    let if_free = |Request { name, statement, .. }: &Request| {
-        statement.replace("WHERE", &format!("WHERE NOT FIND_IN_SET(CRC32({name}), @taken) AND"))
-    };
-    looks + &transaction("", &batch.iter().map(if_free).collect::<Vec<_>>().join("; "), batch.len())
-}
-
-fn change(prefix: &str, batch: &[Request], _: bool) -> String {
-    transaction(&claim(prefix, &names(batch)), &statements(prefix, batch, false), batch.len())
-}
-
-fn statements(_: &str, batch: &[Request], _: bool) -> String {
-    batch.iter().map(|request| request.statement.as_str()).collect::<Vec<_>>().join("; ")
-}
-
-fn names(batch: &[Request]) -> String {
-    batch.iter().map(|request| request.name.as_str()).collect::<Vec<_>>().join(", ")
-}
-
-fn literal(text: impl AsRef<[u8]>) -> String {
-    let mut literal = "x'".to_owned();
-    text.as_ref().iter().for_each(|byte| _ = write!(literal, "{byte:02x}"));
-    literal + "'"
+fn whole(sql: String) -> Request {
+    Request { sql, ..Request::default() }
 }
 
 fn parse<T: FromStr>(cell: &[u8]) -> Option<T> {

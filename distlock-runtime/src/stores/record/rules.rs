@@ -126,6 +126,7 @@ impl Record {
     /// Notes when the record is written, as a reservation that has expired already. Every version of distlock skips that.
     pub(crate) fn note_write(&mut self, now: Now) {
         if !self.holders.is_empty() || !self.queue.is_empty() {
+            // It ends at the time 0, and its `since` is now.
             let lock = Lock { owner: "-", ..Lock::new("", WRITTEN, Duration::ZERO) };
             keep(&mut self.queue, Role::Reserves, &lock, Duration::ZERO, Now { time: Time::default(), ..now });
         }
@@ -139,7 +140,7 @@ impl Record {
         let written = self.queue.iter().find(|entry| entry.token == WRITTEN).map(|entry| entry.since);
         let mut has_changed = false;
         for caller in self.holders.iter_mut().chain(&mut self.queue) {
-            let written = written.or(trusts_since.then_some(caller.since)).unwrap_or_default();
+            let written = written.max(trusts_since.then_some(caller.since)).unwrap_or_default();
             let step = written.saturating_sub(now.unix_micros / 1_000);
             let until = caller.until.saturating_sub(Duration::from_millis(step));
             if step > MIN_CLOCK_STEP_MILLIS && until > now.time {

@@ -73,6 +73,7 @@ impl<B: Backend> Steps<B> {
         for turn in &turns {
             taken.push(turn.mutex.lock().await);
         }
+        // This includes a write without an answer.
         let mut has_written = false;
         let mut longest_pause = 0;
         let mut lost_answer = None;
@@ -83,10 +84,9 @@ impl<B: Backend> Steps<B> {
             let has_record = found.record.is_some();
             match self.attempt(locks, vec![found], true, &rule, &mut has_written).await {
                 Ok(Attempt::Done(answer)) if has_written => return Ok(answer),
-                // Usually, the server had closed an idle connection.
-                Err(error) if error.is_unanswered() && has_record => lost_answer = Some(error),
-                Err(error) => has_written = error.is_unanswered(),
-                Ok(_) => {}
+                // Usually, the server had closed an idle connection. An acquisition can simply be repeated, and a change can't: see below.
+                Err(error) if error.is_unanswered() && has_record => (lost_answer, has_written) = (Some(error), false),
+                _ => {}
             }
         }
         let error = loop {
@@ -116,7 +116,7 @@ impl<B: Backend> Steps<B> {
         Err(if has_written || lost_answer.is_some() { error.after_unanswered() } else { error })
     }
 
-    /// Records are written in the order of their keys, so of two callers that want the same ones, the second writes none.
+    /// Records are written in the order of their keys, and the first one alone. So of two callers that want the same keys, the second writes none.
     async fn attempt<'a, T>(
         &self,
         locks: &[Lock<'a>],
@@ -141,10 +141,13 @@ impl<B: Backend> Steps<B> {
                 writes.push(async move { (lock.key, self.write(lock, record.map(|(_, old)| old), change).await) });
             }
         }
-        let at_once = writes.len().div_ceil(MAX_SERIAL_WRITES);
+        let mut at_once = 1;
         while !writes.is_empty() {
             let outcomes = join_all(writes.drain(..at_once.min(writes.len()))).await;
-            *has_written |= outcomes.iter().any(|(_, written)| matches!(written, Ok(true)));
+            at_once = locks.len().div_ceil(MAX_SERIAL_WRITES);
+            *has_written |= outcomes
+                .iter()
+                .any(|(_, written)| written.as_ref().map_or_else(StoreError::is_unanswered, |done| *done));
             for (key, written) in outcomes {
                 if !written? {
                     return Ok(Attempt::Conflict(key));
