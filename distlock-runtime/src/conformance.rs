@@ -61,9 +61,10 @@ pub async fn check(store: Arc<dyn Store>) {
         shared::rules(&store),
         results::rules(&store),
         operator::rules(&store),
-        managed::rules(&store),
     ];
     all_hold(rules.into_iter().flatten()).await;
+    // These shut a lock manager down, which may remove the reservations that other rules expect.
+    all_hold(managed::rules(&store)).await;
     // A waiter whose heartbeat queues behind the requests of other rules may lose its position.
     all_hold(waiting::rules(&store)).await;
     background.abort();

@@ -1,5 +1,6 @@
 //! What starts tasks, and makes the tokens. In tests, a simulation can take its place.
 
+use std::mem::ManuallyDrop;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -44,7 +45,9 @@ pub(crate) fn start(name: &str, work: impl Future<Output = ()> + Send + 'static)
     }
     let runtime = Builder::new_current_thread().enable_io().enable_time().build()?;
     let handle = runtime.handle().clone();
-    thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(work))?;
+    // A failed spawn drops the closure here, and dropping a runtime in an async context panics.
+    let runtime = ManuallyDrop::new(runtime);
+    thread::Builder::new().name(name.to_owned()).spawn(move || ManuallyDrop::into_inner(runtime).block_on(work))?;
     Ok(handle)
 }
 

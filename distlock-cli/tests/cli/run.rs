@@ -124,6 +124,23 @@ async fn a_daemon_outlives_the_command_and_holds_no_lock() {
     }
 }
 
+/// `timeout` exits with 124 after it has signalled its own process group, which the work has left.
+#[tokio::test]
+async fn work_that_outlasts_a_timeout_is_stopped() {
+    let text =
+        "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
+    let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
+    assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
+}
+
+#[tokio::test]
+async fn interrupted_background_work_is_no_success() {
+    let (child, shell) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $$").await;
+    eventually("the shell to be reaped", async || !std::fs::exists(format!("/proc/{shell}")).unwrap()).await;
+    signal(&child, Signal::TERM);
+    assert_eq!(ended(child).await.signal, Some(Signal::TERM));
+}
+
 /// As `su -c` does, the shell starts the work in a new session, and ends on the signal without it.
 #[tokio::test]
 async fn work_in_another_session_keeps_the_lock_after_a_signal() {

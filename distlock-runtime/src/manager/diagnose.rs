@@ -31,7 +31,10 @@ impl LockManager {
     /// If the future is dropped, such a lock may stay for 20 seconds.
     pub async fn diagnose(&self) -> Vec<Finding> {
         let (store, timeout) = (&*self.engine.store, self.operator_timeout());
-        if let Err(error) = store.connect().await {
+        // The checks below name a missing right.
+        if let Err(error) = store.connect().await
+            && !error.is(Cause::IncompleteRights)
+        {
             return vec![Finding::error("connection", error.to_string(), "check the URL, the network and the server")];
         }
         let mut findings = store.diagnose(timeout).await;

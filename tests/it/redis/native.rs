@@ -41,7 +41,7 @@ async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: 
     let server = options.start().await;
     take_and_free(&server, &server.url()).await;
     assert_eq!(calls(&server, command).await, (6, 0));
-    assert_eq!(calls(&server, "evalsha").await, (0, 0));
+    assert_eq!(calls(&server, "evalsha").await, (1, 0), "only `connect` sends one, to check the right to it");
 }
 
 /// A proxy may close a connection over which it gets a command that it doesn't know.

@@ -15,6 +15,8 @@ use super::{Report, Start};
 use crate::run::descendants::{Descendants, Process, has_child, reap};
 use crate::run::signals::{ENDING, code_of, exit_code, pass_on_sigpipe};
 
+/// The exit code of `timeout` after it has stopped its command.
+const TIMED_OUT: u8 = 124;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
@@ -70,8 +72,9 @@ impl Program {
         self.status.set(reap(self.id).or(self.status.get()));
         let status = self.status.get()?;
         // A signal may have reached the command alone, or before it reaches this process.
-        let is_by_signal = |signal: &Signal| code_of(ExitStatus::from_raw(status)) == exit_code(signal.as_raw());
-        if self.all_asked.get().is_none() && (self.was_interrupted.get() || ENDING.iter().any(is_by_signal)) {
+        let code = code_of(ExitStatus::from_raw(status));
+        let is_by_signal = code == TIMED_OUT || ENDING.iter().any(|signal| code == exit_code(signal.as_raw()));
+        if self.all_asked.get().is_none() && (self.was_interrupted.get() || is_by_signal) {
             for process in self.descendants.list().iter().flatten().filter(|process| !self.is_member(process)) {
                 let _ = kill_process(process.id, Signal::TERM);
             }
@@ -85,6 +88,10 @@ impl Program {
         // SIGHUP may only ask for a reload.
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
+            // The command has succeeded, but its background processes are interrupted. The work must not count as done.
+            if self.status.get() == Some(0) {
+                self.status.set(Some(signal.as_raw()));
+            }
         }
     }
 

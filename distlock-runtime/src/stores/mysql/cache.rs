@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::sql::MAX_GUESS_LAG;
 use crate::clock::Time;
 use crate::stores::record::backend::Found;
 
@@ -15,7 +16,7 @@ const JITTER_MICROS: u64 = 1_000;
 #[derive(Default)]
 pub(super) struct Cache {
     /// A reading of the server's clock, and when its request was sent.
-    pub(super) clock: Option<(u64, Time)>,
+    clock: Option<(u64, Time)>,
     /// Each record with its stamp, or `None` if it is too long. A key that isn't here is taken to have no row.
     rows: HashMap<String, Option<(String, u64)>>,
 }
@@ -30,6 +31,12 @@ impl Cache {
             None => None,
         };
         Some(Found { record, now: reading.saturating_add(elapsed + elapsed / 2_000).saturating_sub(JITTER_MICROS) })
+    }
+
+    /// Saves a reading of the server's clock. On a slow link, it turns guessing off: a write waits so long for its batch that the guess
+    /// would be stale, and would cost a third round trip.
+    pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
+        self.clock = reading.zip(Some(sent)).filter(|_| sent.age().as_micros() < MAX_GUESS_LAG.into());
     }
 
     pub(super) fn note(&mut self, key: &str, row: Option<&(String, u64)>) {

@@ -49,7 +49,7 @@ pub(super) async fn diagnose<F: Future<Output = Reply<Vec<Vec<Vec<u8>>>>>>(
     if tls.severity != Severity::Ok && target.tls.is_some() {
         "TLS is optional, or the server's certificate isn't verified".clone_into(&mut tls.found);
     }
-    let rivals: Vec<_> = servers.rivals.lock().values().map(|rival| Finding::error("hosts", rival, FIX)).collect();
+    let rivals: Vec<_> = servers.rivals.lock().values().map(|rival| Finding::error("replicas", rival, FIX)).collect();
     settings(&variables).into_iter().chain([table, replicas, tls]).chain(rivals).collect()
 }
 

@@ -111,7 +111,8 @@ impl Servers {
         }
         // The chosen server is asked last. If it takes no writes any more, this is a failover.
         self.dialer.connect(chosen).await.ok().filter(|ours| !ours.is_read_only && ours.identity == identity)?;
-        let text = format!("{} took writes while the primary did, so distlock won't fail over to it", other.server);
+        let text =
+            format!("{} took writes while the server in use did, so distlock won't fail over to it", other.server);
         if self.rivals.lock().insert(other.identity.clone(), text.clone()).is_none() {
             warn!(target: "distlock", advice = FIX, "{text}");
         }

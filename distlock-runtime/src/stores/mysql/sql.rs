@@ -14,7 +14,7 @@ pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMES
 pub(super) const SHORT: usize = 16 << 10;
 
 /// A write that rests on a guess fails if the server's clock is more than this many microseconds ahead of it.
-const MAX_GUESS_LAG: u64 = 100_000;
+pub(super) const MAX_GUESS_LAG: u64 = 100_000;
 
 #[derive(Default)]
 pub(super) struct Request {

@@ -60,7 +60,7 @@ impl Table {
     async fn query(&self, sql: String) -> Reply<Vec<Vec<Vec<u8>>>> {
         let Answer { outcomes, sent } = self.other.ask(whole(format!("SELECT {NOW}; {sql}"))).await?;
         let now = outcomes.first().and_then(|clock| parse(clock.rows.first()?.first()?));
-        self.cache.lock().clock = now.map(|now| (now, sent));
+        self.cache.lock().set_clock(now, sent);
         Ok(outcomes.get(1).map(|first| first.rows.clone()).unwrap_or_default())
     }
 
@@ -97,7 +97,7 @@ impl Table {
         };
         let now = parse(now).ok_or_else(unreadable)?;
         let mut cache = self.cache.lock();
-        cache.clock = Some((now, *sent));
+        cache.set_clock(Some(now), *sent);
         cache.note(key, record.as_ref());
         Ok(Some(Found { record, now }))
     }

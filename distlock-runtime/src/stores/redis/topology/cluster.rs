@@ -96,7 +96,10 @@ impl Servers for Cluster {
         self.discover().await?;
         let mut tries = JoinSet::new();
         for node in self.owners() {
-            tries.spawn(async move { node.connect().await });
+            // A key of another node would count as a `MOVED` error in the server's statistics.
+            let is_own = |key: &String| self.known_owner(slot(key)).is_some_and(|owner| Arc::ptr_eq(&owner, &node));
+            let key = (0..u16::MAX).map(|number| number.to_string()).find(is_own).unwrap_or_default();
+            tries.spawn(async move { node.connect_and_check(&key).await });
         }
         let (connected, mut failures) = gather(&mut tries).await;
         tries.detach_all();

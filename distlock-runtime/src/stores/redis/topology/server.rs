@@ -49,6 +49,16 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
+    /// Connects. The first time, this also checks the server, and our user's rights to `key`.
+    pub(super) async fn connect_and_check(&self, key: &str) -> Outcome<()> {
+        let connection = self.connected().await?;
+        if !self.is_checked.swap(true, Ordering::Relaxed) {
+            connection.check().await;
+            connection.check_rights(key).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn new(target: Target, setup: &Arc<Setup>) -> Server {
         let (connector, count) = (Connector::new(target, setup.clone()), setup.config.replica_acks);
         let replicas = (count > 0).then(|| Arc::new(Replicas { count, pool: Pool::new(connector.without_checks()) }));
@@ -299,14 +309,8 @@ impl SendHeartbeats for Server {
 }
 
 impl Servers for Server {
-    /// Connects and, the first time, checks the server.
     async fn connect(&self) -> Outcome<()> {
-        let connection = self.connected().await?;
-        if !self.is_checked.swap(true, Ordering::Relaxed) {
-            connection.check().await;
-            connection.check_rights().await?;
-        }
-        Ok(())
+        self.connect_and_check("ping").await
     }
 
     async fn acquire(&self, locks: &[Lock<'_>], ask: Ask, over: &mut Option<Arc<Connection>>) -> Outcome<Reply> {

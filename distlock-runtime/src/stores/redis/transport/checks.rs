@@ -6,7 +6,7 @@ use redis::{RedisError, Value};
 use tracing::{debug, warn};
 
 use super::connection::Connection;
-use crate::store::{Lock, StoreError};
+use crate::store::{Cause, Lock, StoreError};
 use crate::stores::ServerCheck;
 use crate::stores::redis::protocol::capabilities::older_than;
 use crate::stores::redis::protocol::command::Command;
@@ -46,11 +46,11 @@ impl Connection {
     }
 
     /// Fails if our user may set a lock, and lacks a right to renew or release it. None of these commands changes anything.
-    pub(crate) async fn check_rights(&self) -> Result<(), StoreError> {
+    pub(crate) async fn check_rights(&self, key: &str) -> Result<(), StoreError> {
         if !self.link.capabilities.has_scripts {
             return Ok(());
         }
-        let name = self.identity().name_of(&Lock::new("ping", "", Duration::ZERO));
+        let name = self.identity().name_of(&Lock::new(key, "", Duration::ZERO));
         let on_key = |command| Command::new(command).name(&name, ":ping");
         let commands = [
             on_key("SET").arg("").arg("XX"),
@@ -66,7 +66,7 @@ impl Connection {
             Some((index, answer.err().filter(|error| error.code() == Some("NOPERM"))?))
         };
         match answers.into_iter().enumerate().find_map(refused) {
-            Some((1.., error)) => Err(self.explain(error)),
+            Some((1.., error)) => Err(self.explain(error).because(Cause::IncompleteRights)),
             // A user who may only read can look at locks.
             _ => Ok(()),
         }
