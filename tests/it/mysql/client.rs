@@ -137,6 +137,18 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
         requests.load(SeqCst) == 2
     })
     .await;
+    for (is_at_most_once, round_trips) in [(false, 2), (true, 4)] {
+        eventually("the round trips of an idempotent call", async || {
+            requests.store(0, SeqCst);
+            let request = locks.lock("key").idempotent(LONG);
+            let work = async { Ok::<_, distlock::LockError>(1) };
+            if is_at_most_once { request.at_most_once().run(work).await } else { request.run(work).await }.unwrap();
+            let count = requests.load(SeqCst);
+            locks.forget("key").await.unwrap();
+            count == round_trips
+        })
+        .await;
+    }
     has_jumped.store(true, SeqCst);
     let _held = locks.lock("key").acquire().await.unwrap();
     other.status("key").await.unwrap();

@@ -8,7 +8,7 @@ use futures_util::future::{Either, join, select};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::connection::Outcome;
+use super::connection::{Connection, Outcome};
 use super::errors::explain;
 use super::pool::Pool;
 use super::sql::{Compose, Request};
@@ -89,10 +89,18 @@ impl Shared {
             if queue.recv_many(&mut batch, self.kind.most_requests).await == 0 {
                 return;
             }
+            // Requests join the batch until it has a connection. Otherwise, many small batches would queue where connections are scarce.
+            let connection = self.pool.get().await;
+            while connection.is_ok()
+                && batch.len() < self.kind.most_requests
+                && let Ok(request) = queue.try_recv()
+            {
+                batch.push(request);
+            }
             batch.sort_by(|one, other| one.request.name.cmp(&other.request.name));
             let is_crowded = batch.len() > 1 || slots.available_permits() + 1 < MOST_STALLED as usize;
             let task = tokio::spawn(async move {
-                let answer = shared.send(&mut batch, is_crowded).await;
+                let answer = shared.send(connection, &mut batch, is_crowded).await;
                 for Queued { reply, .. } in batch {
                     let _ = reply.send(answer.clone());
                 }
@@ -104,18 +112,14 @@ impl Shared {
         }
     }
 
-    async fn send(&self, batch: &mut Vec<Queued>, is_crowded: bool) -> Reply<Answer> {
-        let is_wanted = |batch: &mut Vec<Queued>| {
-            batch.retain(|request| !request.reply.is_closed());
-            if batch.is_empty() { Err(StoreError::transient("the callers are gone")) } else { Ok(()) }
-        };
+    async fn send(&self, mut next: Reply<Connection>, batch: &mut Vec<Queued>, is_crowded: bool) -> Reply<Answer> {
         loop {
-            is_wanted(batch)?;
-            let mut connection = self.pool.get().await?;
+            let mut connection = next?;
             let may_repeat = std::mem::replace(&mut connection.was_used, true) && self.kind.is_repeatable;
-            if let Err(gone) = is_wanted(batch) {
+            batch.retain(|request| !request.reply.is_closed());
+            if batch.is_empty() {
                 self.pool.give_back(connection);
-                return Err(gone);
+                return Err(StoreError::transient("the callers are gone"));
             }
             let requests: Vec<_> = batch.iter().map(|queued| &queued.request).collect();
             let (sql, sent) = ((self.kind.compose)(&self.prefix, &requests, is_crowded), Time::now());
@@ -143,6 +147,7 @@ impl Shared {
             if !(may_repeat && error.is_interrupted()) {
                 return answer;
             }
+            next = self.pool.get().await;
         }
     }
 }
